@@ -75,7 +75,8 @@ def __getattr__(name: str) -> Any:
     if name == "errors":
         return importlib.import_module("danube_raft.errors")
     if name in __all__:
-        for module in _MODULES_BY_NAME.get(name) or (_ASYNC_MODULES if name.startswith("Async") else _MODULES):
+        default_modules = _ASYNC_MODULES if name.startswith("Async") else _MODULES
+        for module in _MODULES_BY_NAME.get(name, default_modules):
             namespace = vars(importlib.import_module(f"danube_raft.{module}"))
             if name in namespace:
                 globals()[name] = namespace[name]

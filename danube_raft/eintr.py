@@ -63,11 +63,17 @@ class SignalSafePoller(zmq.Poller):
         """Wait at most `timeout` milliseconds, and return the sockets that are ready, with their flags."""
         if timeout is None or timeout <= 0 or not self.sockets or not hasattr(select, "poll"):
             return super().poll(timeout)
+
         deadline = time.monotonic() + timeout / 1000
         descriptors = select.poll()
         for socket, _ in self.sockets:
-            descriptors.register(socket if isinstance(socket, int) else socket.getsockopt(zmq.FD), select.POLLIN)
+            descriptor = socket if isinstance(socket, int) else socket.getsockopt(zmq.FD)
+            descriptors.register(descriptor, select.POLLIN)
+
         # A ZeroMQ descriptor becomes readable on any change of its socket, and ZeroMQ's own poll re-arms it.
-        while not (ready_sockets := super().poll(0)) and (remaining_s := deadline - time.monotonic()) > 0:
+        while not (ready_sockets := super().poll(0)):
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
+                break
             descriptors.poll(1000 * remaining_s)
         return ready_sockets

@@ -355,9 +355,13 @@ def code_name(error_class: type[BaseException]) -> str:
 def from_wire(code: int, message: str, details: Any = None) -> DanubeRaftError:
     """Build the error for a wire response. An unknown code maps to `Rejected`, `Uncertain` or `Fatal` by its range."""
     error_class = BY_CODE.get(code)
-    if error_class is None:
-        error_class = Rejected if code < Uncertain.code else Uncertain if code < Fatal.code else Fatal
-    return error_class(message, details)
+    if error_class is not None:
+        return error_class(message, details)
+    if code < Uncertain.code:
+        return Rejected(message, details)
+    if code < Fatal.code:
+        return Uncertain(message, details)
+    return Fatal(message, details)
 
 
 class Incomplete(Uncertain):

@@ -43,11 +43,13 @@ def start_worker(function: Callable[[], object], name: str) -> None:
     if not has_any_patch() or (is_patched("_thread") and not _is_hub_blocked_by_event_loop()):
         threading.Thread(target=function, name=name, daemon=True).start()
     else:
-        sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")(_run_native_worker, (function,))
+        start_native_thread = sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")
+        start_native_thread(_run_native_worker, (function,))
 
 
 def _is_hub_blocked_by_event_loop() -> bool:
-    loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", lambda: None)()
+    get_running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", lambda: None)
+    loop = get_running_loop()
     return loop is not None and type(getattr(loop, "_selector", None)).__module__ != "gevent.selectors"
 
 

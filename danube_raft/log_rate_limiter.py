@@ -32,14 +32,16 @@ class LogRateLimiter:
         self._window_ms = window_ms
         self._lock = threading.Lock()
         self.due_at = NEVER
-        self._window_end = self._suppressed_count = 0
+        self._window_end = 0
+        self._suppressed_count = 0
         self._logged_texts: list[str] = []
 
     def should_log(self, now: int, text: str = "") -> bool:
         """Whether to log one more line now. A line whose `text` is given is allowed only once per window."""
         with self._lock:
             self.tick(now)
-            if len(self._logged_texts) < self._max_lines and not (text and text in self._logged_texts):
+            is_repeated = text != "" and text in self._logged_texts
+            if len(self._logged_texts) < self._max_lines and not is_repeated:
                 self._logged_texts.append(text)
                 return True
             self.add_suppressed(1, now)

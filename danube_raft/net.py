@@ -101,6 +101,7 @@ def ipc_url(endpoint: str) -> str:
             path = Path(os.fsdecode(file.readline(4_096).partition(b"\0")[0]))
     if len(str(path)) <= MAX_SOCKET_PATH_BYTES and str(path).isascii():
         return f"ipc://{path}"
+
     directory_stat = path.parent.stat()
     directory_id = directory_stat.st_dev, directory_stat.st_ino
     if directory_id not in _descriptor_by_directory:
@@ -124,11 +125,13 @@ def has_valid_host(address: str) -> bool:
 
 def describe_dns_failures(addresses: Iterable[str]) -> str:
     """Describe the host names in `addresses` that failed to resolve, with a remedy. Empty if there are none."""
-    reasons = {
+    slow_lookups = {
         parse_host(address): "the DNS server is not responding"
         for address, started_at in _running_lookups.copy().values()
         if time.monotonic() - started_at >= SLOW_LOOKUP_S
-    } | _dns_failures
+    }
+    reasons = slow_lookups | _dns_failures
+
     hosts = dict.fromkeys(parse_host(address) for address in addresses if not _get_slow_result(address))
     descriptions = [f"{host!r} ({reasons[host]})" for host in hosts if host in reasons]
     if not descriptions:
@@ -152,9 +155,11 @@ def resolve_in_background(
     """
     if not has_valid_host(address):
         raise ValueError("not a valid host name")
+
     # A socket that has connected to an inproc address is not released until the address is bound, so the thread binds.
     result_socket_address = f"inproc://resolver-{next(_resolver_ids)}"
     receiver.connect(result_socket_address)
+
     resolver = partial(
         _run_resolver, context, address, result_socket_address, delay_s, preferred_address, reuses_slow_result
     )
@@ -194,6 +199,7 @@ def wait_for_dns(endpoints: Sequence[str], timeout_s: float) -> None:
         is_ip_address(endpoint) or not has_valid_host(endpoint) or is_unix_endpoint(endpoint) for endpoint in endpoints
     ):
         return
+
     deadline = time.monotonic() + timeout_s
     results: queue.Queue[Candidates] = queue.Queue()
     # If no thread can start, the client reports that.
@@ -241,7 +247,8 @@ def _select_address(candidates: Candidates, preferred_address: str) -> str:
 
 def lookup(address: str) -> Candidates:
     """Return the literal addresses of `host:port`. Empty if the lookup fails."""
-    lookup_id, started_at = object(), time.monotonic()
+    lookup_id = object()
+    started_at = time.monotonic()
     try:
         _running_lookups[lookup_id] = address, started_at
         candidates = _query_resolver(address)
@@ -255,12 +262,14 @@ def lookup(address: str) -> Candidates:
 
 
 def _query_resolver(address: str) -> Candidates:
-    host, port = parse_host(address), split_host_port(address).port
+    host = parse_host(address)
+    port = split_host_port(address).port
     try:
         address_infos = socket.getaddrinfo(resolvable_host(host), port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError, OverflowError) as error:
         _dns_failures[host] = getattr(error, "strerror", None) or str(error)
         return {}
+
     _dns_failures.pop(host, None)
     _is_ipv6_only_by_host[host] = all(family == socket.AF_INET6 for family, *_ in address_infos)
     return {f"{_format_ip(family, sockaddr)}:{port}": (family, sockaddr) for family, *_, sockaddr in address_infos}
@@ -336,7 +345,11 @@ def _find_first_responder(candidates: Candidates) -> str:
                 # Windows reports a connection in progress as EWOULDBLOCK.
                 if trial_socket.connect_ex(sockaddr) in (0, errno.EINPROGRESS, errno.EWOULDBLOCK):
                     selector.register(trial_socket, selectors.EVENT_READ, (trial_socket, ip_address))
-        while selector.get_map() and (remaining_s := deadline - time.monotonic()) > 0:
+
+        while selector.get_map():
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
+                break
             for selector_key, _ in selector.select(remaining_s):
                 trial_socket, ip_address = selector_key.data
                 selector.unregister(trial_socket)

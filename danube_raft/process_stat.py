@@ -25,11 +25,19 @@ class ProcessStat(NamedTuple):
 def read_process_stat(pid: int, *, main_thread_only: bool = False) -> ProcessStat:
     """Raises FileNotFoundError or ProcessLookupError if the process does not exist, and other kinds of OSError."""
     path = f"/proc/{pid}/task/{pid}/stat" if main_thread_only else f"/proc/{pid}/stat"
+    # The fields follow the command's name, which is in parentheses and may contain any character.
     fields = Path(path).read_bytes().rpartition(b")")[2].split()
+    state = fields[0]
+    cpu_ticks = int(fields[11]) + int(fields[12])
+    start_ticks = int(fields[19])
+
     ticks_per_s = os.sysconf("SC_CLK_TCK")
     booted_at_s = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
-    cpu_ms = (int(fields[11]) + int(fields[12])) * 1_000 // ticks_per_s
-    return ProcessStat(fields[0] == b"Z", cpu_ms, booted_at_s + int(fields[19]) / ticks_per_s)
+    return ProcessStat(
+        is_zombie=state == b"Z",
+        cpu_ms=cpu_ticks * 1_000 // ticks_per_s,
+        started_at_s=booted_at_s + start_ticks / ticks_per_s,
+    )
 
 
 def read_main_thread_cpu_ms(pid: int) -> int:

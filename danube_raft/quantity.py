@@ -81,17 +81,22 @@ def _parse_number(text: str, units: Mapping[str, int], expectation: str, *, is_d
         return Decimal(0)
     if re.fullmatch(r"0x[0-9a-fA-F]+|0b[01]+", text.replace("_", "")):
         return Decimal(int(text.replace("_", ""), 0) * units[""])
+
     match = _NUMBER_WITH_UNIT_PATTERN.fullmatch(text)
     if match is None:
         raise ValueError(expectation)
-    digits, unit = match[1].strip(), match[2]
+    digits = match[1].strip()
+    unit = match[2]
+
     if f"{unit}ib".lower() in units:
         unit_prefix = unit.upper()
         raise ValueError(f"ambiguous unit: use {digits}{unit_prefix}iB (binary) or {digits}{unit_prefix}B (decimal)")
     if unit.lower() not in units:
         raise ValueError(expectation)
+
     if not is_dot_decimal and _AMBIGUOUS_NUMBER_PATTERN.fullmatch(digits):
-        decimal_point_reading, thousands_separator_reading = f"{Decimal(digits).normalize():f}", digits.replace(".", "")
+        decimal_point_reading = f"{Decimal(digits).normalize():f}"
+        thousands_separator_reading = digits.replace(".", "")
         raise ValueError(f"ambiguous number: use {decimal_point_reading}{unit} or {thousands_separator_reading}{unit}")
     if not _DECIMAL_PATTERN.fullmatch(digits):
         if unit or not _GROUPED_DIGITS_PATTERN.fullmatch(digits):

@@ -47,8 +47,10 @@ def normalize_host(host: str) -> str:
 @lru_cache(maxsize=256)
 def normalize_address(address: str) -> str:
     """Return the normal form of `host:port`. Text without a colon stays as it is."""
+    if ":" not in address:
+        return address
     host, port = split_host_port(address.removesuffix("/"))
-    return f"{normalize_host(host)}:{port.lstrip('0') or '0'}" if ":" in address else address
+    return f"{normalize_host(host)}:{port.lstrip('0') or '0'}"
 
 
 def normalize_addresses(addresses: Iterable[str]) -> set[str]:
@@ -115,9 +117,11 @@ def split_listen_address(setting_name: str, address: str) -> tuple[str, int]:
 def split_address(setting_name: str, address: str) -> tuple[str, int]:
     """Split `host:port`. The host is in its normal form, except for a trailing dot. Raises ConfigInvalid."""
     host, port = split_host_port(address)
-    is_malformed = (
-        not host.isascii() or not _INVALID_HOST_CHARS.isdisjoint(host) or (":" in host and not host.startswith("["))
-    )
-    if not host or is_malformed or not (port.isascii() and port.isdigit()) or not 1 <= int(port) <= 65535:
+    lacks_brackets = ":" in host and not host.startswith("[")
+    is_host_valid = host != "" and host.isascii() and _INVALID_HOST_CHARS.isdisjoint(host) and not lacks_brackets
+    is_port_number = port.isascii() and port.isdigit()
+    if not (is_host_valid and is_port_number and 1 <= int(port) <= 65535):
         raise ConfigInvalid(f"{setting_name} = {address!r}: expected host:port with a port from 1 to 65535")
-    return host.lower() if host.endswith(".") else normalize_host(host), int(port)
+
+    normal_host = host.lower() if host.endswith(".") else normalize_host(host)
+    return normal_host, int(port)

@@ -18,7 +18,8 @@ from pathlib import Path
 
 from danube_raft.errors import ConfigInvalid
 
-EMBEDDED_LOG, BROKER_ID = "raft-log.redb", "node_id"
+EMBEDDED_LOG = "raft-log.redb"
+BROKER_ID = "node_id"
 
 _OWN_FILES = ("format.json", "identity.json", "member", "cluster.json")
 """One of these exists once a node, an etcd member or `cluster start` has used a directory."""
@@ -35,17 +36,20 @@ def _describe_broker_files(path: Path) -> str:
     """Return the cause and the remedy, or an empty string if the directory may be used."""
     if any(os.path.lexists(path / name) for name in _OWN_FILES):
         return ""
+
     children: list[Path] = []
     with suppress(OSError):
         children = sorted(path.iterdir())
     for directory in (path, *path.parents, *children):
         if os.path.lexists(directory / EMBEDDED_LOG):
+            relation = "is inside" if directory in path.parents else "holds"
             return (
-                f"{'is inside' if directory in path.parents else 'holds'} Danube's embedded store "
+                f"{relation} Danube's embedded store "
                 f"({directory / EMBEDDED_LOG}), which danube-raft cannot read and has not changed: choose a separate "
                 "directory with --data-dir. To keep the metadata, copy it from the running brokers with "
                 "danube-raft-migrate (docs/build/danube-migration.md)"
             )
+
     if os.path.lexists(path / BROKER_ID):
         return (
             f"holds the ID of a Danube broker ({path / BROKER_ID}), and was not changed: leave it to the broker, and "

@@ -55,11 +55,19 @@ def read_broker(section: Any, endpoints: Any) -> Broker:
     """Read the section `broker` and `meta_store.endpoints`, which may be None. The addresses are validated later."""
     url = str(_look_up(section, "advertised_listeners", "broker_url") or "")
     return Broker(
-        str(_look_up(section, "host") or LOOPBACK_HOST),
-        str(_look_up(section, "ports", "raft") or _DEFAULT_RAFT_PORT),
-        split_host_port(url.rpartition("://")[2]).host,
-        len(endpoints) if isinstance(endpoints, list) else len(str(endpoints).split(",")) if endpoints else 0,
+        host=str(_look_up(section, "host") or LOOPBACK_HOST),
+        raft_port=str(_look_up(section, "ports", "raft") or _DEFAULT_RAFT_PORT),
+        advertised_host=split_host_port(url.rpartition("://")[2]).host,
+        endpoint_count=_count_endpoints(endpoints),
     )
+
+
+def _count_endpoints(endpoints: Any) -> int:
+    if not endpoints:
+        return 0
+    if isinstance(endpoints, list):
+        return len(endpoints)
+    return len(str(endpoints).split(","))
 
 
 def _look_up(value: Any, *names: str) -> Any:
@@ -92,14 +100,18 @@ def derive_addresses(broker: Broker, specified: Mapping[str, Any]) -> dict[str, 
     if all(map(is_on_this_host, advertised_addresses)) and not is_loopback(host):
         host = LOOPBACK_HOST
     addresses = {"raft_listen": f"{host}:{broker.raft_port}"}
+
     # `find_problems` reports a malformed address.
     with suppress(ConfigInvalid):
-        _, raft_port = split_listen_address("", specified.get("raft_listen", addresses["raft_listen"]).split(",")[0])
+        raft_listen = specified.get("raft_listen", addresses["raft_listen"])
+        _, raft_port = split_listen_address("", raft_listen.split(",")[0])
         advertised_address = f"{broker.advertised_host}:{raft_port}"
         if is_address(advertised_address) and normalize_address(advertised_address) in normalize_addresses(seeds):
             addresses["raft_advertise"] = advertised_address
+
         # The file has no other port of the node. These follow the Raft port, so that nodes can share a host.
-        for name in ("client_listen", "health_listen") if raft_port else ():
-            port = split_listen_address(name, getattr(_DEFAULTS, name))[1] + raft_port - _DEFAULT_RAFT_PORT
-            addresses[name] = f"{LOOPBACK_HOST}:{port}"
+        if raft_port:
+            for name in ("client_listen", "health_listen"):
+                _, default_port = split_listen_address(name, getattr(_DEFAULTS, name))
+                addresses[name] = f"{LOOPBACK_HOST}:{default_port + raft_port - _DEFAULT_RAFT_PORT}"
     return addresses

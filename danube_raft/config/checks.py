@@ -85,7 +85,8 @@ def _check_directories(config: Config, problems: Problems) -> None:
 
 def _check_bootstrap(config: Config, problems: Problems) -> None:
     with problems.guard("seed_nodes"):
-        if len(config.seed_nodes) != 1 or config.seed_nodes[0] != config.raft_address:
+        is_only_seed = len(config.seed_nodes) == 1 and config.seed_nodes[0] == config.raft_address
+        if not is_only_seed:
             _check_seeds(config.seed_nodes)
     _require(
         not config.join or has_other_seeds(config),
@@ -99,26 +100,34 @@ def _check_limits(config: Config, problems: Problems) -> None:
             not 0 < config.quota_bytes < MIN_QUOTA_BYTES,
             f"quota_bytes = {config.quota_bytes} must be at least {MIN_QUOTA_BYTES >> 20} MiB, or 0",
         )
+
     for min_name, max_name in (("election_min_ms", "election_max_ms"), ("retry_min_ms", "retry_max_ms")):
         with problems.guard():
-            minimum, maximum = getattr(config, min_name), getattr(config, max_name)
+            minimum = getattr(config, min_name)
+            maximum = getattr(config, max_name)
             _require(minimum < maximum, f"{min_name} = {minimum} must be below {max_name} = {maximum}")
+
     with problems.guard():
-        heartbeat_ms, election_min_ms = config.heartbeat_ms, config.election_min_ms
+        heartbeat_ms = config.heartbeat_ms
+        election_min_ms = config.election_min_ms
         _require(
             heartbeat_ms * 3 <= election_min_ms,
             f"heartbeat_ms = {heartbeat_ms} must be at most a third of election_min_ms = {election_min_ms}",
         )
+
     for name in ("consensus_stuck_ms", "kv_stuck_ms", "log_stuck_ms"):
         with problems.guard():
-            stuck_timeout_ms, progress_interval_ms = getattr(config, name), config.progress_ms
+            stuck_timeout_ms = getattr(config, name)
+            progress_interval_ms = config.progress_ms
             _require(
                 stuck_timeout_ms >= 3 * progress_interval_ms,
                 f"{name} = {stuck_timeout_ms} must be at least three times progress_ms = {progress_interval_ms}",
             )
+
     for name in ("append_max_bytes", "batch_max_bytes", "snapshot_chunk_bytes"):
         with problems.guard():
-            size, frame_max_bytes = getattr(config, name), config.peer_frame_max_bytes
+            size = getattr(config, name)
+            frame_max_bytes = config.peer_frame_max_bytes
             _require(
                 size + FRAME_OVERHEAD_BYTES <= frame_max_bytes,
                 f"{name} = {size} does not fit into peer_frame_max_bytes = {frame_max_bytes}",
@@ -138,12 +147,14 @@ def _check_history_retention(config: Config, problems: Problems) -> None:
     with problems.guard("history_max_events"):
         max_events = config.history_max_events
         _require(not 0 < max_events < 10, f"history_max_events = {max_events} must be at least 10, or 0 for no limit")
+
     with problems.guard("history_retention_ms"):
         age_ms = config.history_retention_ms
         _require(
             not 0 < age_ms < 1_000,
             f"history_retention_ms = {age_ms} must be at least 1s, or 0: specify a unit, as in 24h",
         )
+
     max_events = config.history_max_events
     _require(
         not config.has_history_retention or max_events in (0, DEFAULT_HISTORY_MAX_EVENTS),
@@ -176,6 +187,7 @@ def _check_key_settings(config: Config, problems: Problems) -> None:
         _require(
             not (config.cluster_key_file and config.insecure), "insecure and cluster_key_file are mutually exclusive"
         )
+
     if not config.has_key_delivery:
         return
     enabling_setting = "raft_cert_file" if config.raft_cert_file else "raft_auto_tls"
@@ -249,6 +261,7 @@ def _check_tls_parts(config: Config, problems: Problems, prefixes: tuple[str, ..
     for name in ("tls_min_version", "tls_max_version", "tls_cipher_suites"):
         with problems.guard(name):
             restrict_context(TlsContext(ssl.PROTOCOL_TLS_SERVER), Config(**{name: getattr(config, name)}))
+
     for prefix in prefixes:
         with problems.guard():
             if getattr(config, f"{prefix}_cert_file"):
@@ -278,6 +291,7 @@ def _check_addresses(config: Config, problems: Problems) -> None:
     with problems.guard("health_listen"):
         if config.health_listen:
             split_address("health_listen", config.health_listen)
+
     listeners = _list_native_listeners(config, problems) + check_etcd_addresses(config, problems)
     for index, (name, address) in enumerate(listeners):
         for earlier_name, earlier_address in listeners[:index]:
@@ -290,11 +304,13 @@ def _list_native_listeners(config: Config, problems: Problems) -> list[tuple[str
     """Return the setting and address of each TCP listener, except those of the etcd port and the malformed ones."""
     listeners = []
     with problems.guard():
-        listeners += [("health_listen", config.health_listen)] if config.health_listen else []
+        if config.health_listen:
+            listeners.append(("health_listen", config.health_listen))
     with problems.guard():
         listeners += [("raft_listen", address) for address in config.raft_listen_addresses]
     with problems.guard():
-        listeners += [("client_listen", config.client_listen)] if config.has_client_port else []
+        if config.has_client_port:
+            listeners.append(("client_listen", config.client_listen))
     return listeners
 
 

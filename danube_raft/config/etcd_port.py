@@ -22,13 +22,16 @@ def check_etcd_addresses(config: Config, problems: Problems) -> list[tuple[str, 
                 if getattr(config, name):
                     raise ConfigInvalid(f"{name} needs etcd_listen")
             return []
+
         if not _are_modules_installed("google.protobuf", "hpack", "h11"):
             problems.add("etcd_listen requires the etcd extra: pip install 'danube-raft[etcd]'")
         with problems.guard():
-            if not re.fullmatch(r"(0?[0-7]{3})?", mode := config.etcd_socket_mode):
+            mode = config.etcd_socket_mode
+            if not re.fullmatch(r"(0?[0-7]{3})?", mode):
                 raise ConfigInvalid(f"etcd_socket_mode = {mode!r}: expected three octal digits, such as 660")
         listeners = _list_listeners(config, problems)
         _check_advertised_urls(config)
+
     for (name, url), (other_name, other_url) in combinations(listeners, 2):
         if url.is_unix and name != other_name and url.address == other_url.address:
             problems.add(f"{name} and {other_name} are both {url.address}")
@@ -88,6 +91,7 @@ def _check_certificate_settings(config: Config, problems: Problems) -> None:
             raise ConfigInvalid("etcd_cert_file must be set if etcd_key_file or etcd_client_ca_file is set")
         if config.etcd_auto_tls and not config.etcd_cert_file and not shutil.which("openssl"):
             raise ConfigInvalid("etcd_auto_tls = True needs the openssl command: install it, or set etcd_cert_file")
+
     with problems.guard():
         if config.etcd_allowed_hostnames and not config.etcd_client_ca_file:
             raise ConfigInvalid(
@@ -109,6 +113,7 @@ def _check_listener(config: Config, name: str, url: EtcdUrl) -> None:
             f"{name} = {url.text!r} is not a loopback address: set cluster_key_file (see `danube-raft key new`), or "
             "set insecure: true to give everyone on the network full access"
         )
+
     has_way_to_authenticate = url.uses_tls or config.access_policy.accepts_plaintext_passwords
     if config.has_cluster_key and not has_way_to_authenticate and name != "etcd_metrics_listen":
         remedy = "use https" if config.has_etcd_certificate else "set etcd_cert_file"

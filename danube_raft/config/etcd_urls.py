@@ -74,6 +74,7 @@ def _parse_url(setting_name: str, text: str, has_certificate: bool) -> EtcdUrl:
     if "/" not in text:
         split_listen_address(setting_name, text)
         return EtcdUrl(text, "https" if has_certificate else "http", text)
+
     error = ConfigInvalid(
         f"{setting_name} = {text!r}: expected host:port, http://host:port, https://host:port, unix://PATH or "
         "unixs://PATH"
@@ -81,12 +82,15 @@ def _parse_url(setting_name: str, text: str, has_certificate: bool) -> EtcdUrl:
     match = _URL_PATTERN.fullmatch(text)
     if match is None:
         raise error
-    scheme, address = (match[1] or match[3]).lower(), match[2] or match[4] or ""
+    scheme = (match[1] or match[3]).lower()
+    address = match[2] or match[4] or ""
+
     if scheme.startswith("unix"):
         path = unquote(address, errors="surrogateescape")
         if not path or "\0" in path or path.endswith("/"):
             raise error
         return EtcdUrl(text, scheme, path)
+
     try:
         host, port = split_listen_address(setting_name, decode_zone(address))
     except ConfigInvalid:
@@ -96,9 +100,11 @@ def _parse_url(setting_name: str, text: str, has_certificate: bool) -> EtcdUrl:
 
 def make_socket_paths_absolute(urls: tuple[EtcdUrl, ...]) -> str:
     """Return the value of a setting in which no Unix socket depends on the working directory."""
-    return ",".join(
-        f"{url.scheme}://{quote(os.fsencode(Path(url.address).absolute()), safe='/:')}"
-        if url.is_unix and not url.address.startswith("/")
-        else url.text
-        for url in urls
-    )
+    return ",".join(map(_make_socket_path_absolute, urls))
+
+
+def _make_socket_path_absolute(url: EtcdUrl) -> str:
+    if not url.is_unix or url.address.startswith("/"):
+        return url.text
+    path = os.fsencode(Path(url.address).absolute())
+    return f"{url.scheme}://{quote(path, safe='/:')}"

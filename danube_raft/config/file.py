@@ -69,7 +69,7 @@ def read_config_file(file: Path) -> FileSettings:
     values = _normalize_names(read_yaml(file, record_line_numbers) or {})
     if BLOCK_NAME in duplicates:
         raise ConfigInvalid(duplicates[BLOCK_NAME])
-    settings = FileSettings(values, line_numbers, None, tuple(duplicates.items()))
+    settings = FileSettings(values, line_numbers, duplicates=tuple(duplicates.items()))
     return _merge_block(file, settings, block_line_numbers) if BLOCK_NAME in settings.values else settings
 
 
@@ -83,11 +83,13 @@ def _merge_block(file: Path, top_level: FileSettings, block_line_numbers: dict[s
         raise ConfigInvalid(
             f"configuration file {file} must have indented lines of the form `setting: value` below `{BLOCK_NAME}:`"
         )
+
     block = _normalize_names(top_level.values[BLOCK_NAME])
     broker = read_broker(top_level.values.get("broker"), block.pop("endpoints", None))
     if broker.endpoint_count:
         block.pop("key_file", None)
         block.pop("data_dir", None)
+
     values = {name: value for name, value in top_level.values.items() if name not in {BLOCK_NAME, *BROKER_SECTIONS}}
     line_numbers = {name: number for name, number in top_level.line_numbers.items() if name in values}
     duplicates = dict(top_level.duplicates)
@@ -117,13 +119,17 @@ def read_yaml(
     try:
         data = file.read_bytes()
         # Tools that extract a section of a file print `null` if the section is missing.
-        is_empty, is_file, is_pipe = data.strip() in (b"", b"null"), file.is_file(), file.is_fifo()
+        is_empty = data.strip() in (b"", b"null")
+        is_file = file.is_file()
+        is_pipe = file.is_fifo()
     except OSError as error:
         raise ConfigInvalid(f"configuration file {file} cannot be read: {error.strerror or error}") from None
+
     if is_empty and is_pipe:
         raise ConfigInvalid(f"configuration file {file} is an empty pipe: check the command that writes to it")
     if is_empty and is_file:
         log.warning("configuration file %s is empty and specifies no settings", file)
+
     try:
         text = data.decode(json.detect_encoding(data))
     except UnicodeDecodeError:
@@ -151,7 +157,12 @@ def _parse_yaml(file: Path, text: str, inspect_root: Callable[[str, Any], None],
 
     try:
         loader = TextLoader(text)
-        root_node = (loader.get_node() if loader.check_node() else None) if like_etcd else loader.get_single_node()
+        if not like_etcd:
+            root_node = loader.get_single_node()
+        elif loader.check_node():
+            root_node = loader.get_node()
+        else:
+            root_node = None
         if root_node is None or root_node.tag.endswith(":null"):
             return None
         inspect_root(text, root_node)
@@ -161,10 +172,12 @@ def _parse_yaml(file: Path, text: str, inspect_root: Callable[[str, Any], None],
         if not isinstance(error, yaml.composer.ComposerError):
             # The start of the unterminated construct.
             error_mark = getattr(error, "context_mark", None) or error_mark
+        line_number = None if error_mark is None else error_mark.line + 1
+
         problem = (getattr(error, "problem", None) or " ".join(str(error).split())).removeprefix("but ")
         if isinstance(error, ValueError | KeyError):
             problem = "a value does not match its tag or has an invalid escape sequence"
-        cause = _explain_syntax_error(text, _QUOTED_TEXT_PATTERN.sub("", problem), error_mark and error_mark.line + 1)
+        cause = _explain_syntax_error(text, _QUOTED_TEXT_PATTERN.sub("", problem), line_number)
         raise ConfigInvalid(f"configuration file {file} is not valid YAML: {cause}") from None
 
 
@@ -180,10 +193,13 @@ def _setting_line_numbers(file: Path, text: str, root_node: Any, duplicates: dic
     for key, _ in pairs:
         if key.tag.endswith(":merge"):
             continue
-        name, line_number = normalize_setting_name(key.value) if key.id == "scalar" else "", key.start_mark.line + 1
+
+        name = normalize_setting_name(key.value) if key.id == "scalar" else ""
+        line_number = key.start_mark.line + 1
         if root_node.id != "mapping" or not name.isidentifier():
             cause = _explain_syntax_error(text, "unexpected syntax", line_number)
             raise ConfigInvalid(f"configuration file {file} must contain lines of the form `setting: value`: {cause}")
+
         if name in line_numbers:
             duplicates.setdefault(
                 name,
@@ -197,12 +213,13 @@ def _setting_line_numbers(file: Path, text: str, root_node: Any, duplicates: dic
 def _explain_syntax_error(text: str, problem: str, line_number: int | None) -> str:
     """Explain a syntax error at `line_number`, where the parser stopped, or in the first malformed line before it."""
     lines = text.splitlines()[:line_number]
-    line_number = next(
-        (index for index, line in enumerate(lines, 1) if not _VALID_LINE_PATTERN.fullmatch(line)), line_number
-    )
-    if not line_number or not lines:
+    malformed_numbers = (number for number, line in enumerate(lines, 1) if not _VALID_LINE_PATTERN.fullmatch(line))
+    faulty_number = next(malformed_numbers, line_number)
+    if not faulty_number or not lines:
         return problem
-    line = lines[min(line_number, len(lines)) - 1]
-    return f"line {line_number} " + next(
-        (cause for pattern, cause in _SYNTAX_ERROR_CAUSES if pattern.search(line)), f"cannot be parsed: {problem}"
-    )
+
+    faulty_line = lines[min(faulty_number, len(lines)) - 1]
+    for pattern, cause in _SYNTAX_ERROR_CAUSES:
+        if pattern.search(faulty_line):
+            return f"line {faulty_number} {cause}"
+    return f"line {faulty_number} cannot be parsed: {problem}"

@@ -92,7 +92,9 @@ def _wildcard_listen_error(config: Config, port_name: str, address: str) -> Conf
     is_local_cluster = False
     with suppress(Undecidable):
         is_local_cluster = bool(config.seed_nodes) and all(map(is_on_this_host, config.seed_nodes))
+
+    alternative = f", or listen on {LOOPBACK_HOST}, as all seeds are on this host" if is_local_cluster else ""
     return ConfigInvalid(
         f"{port_name}_listen = {address!r} is a wildcard: set {port_name}_advertise to the address at which this node "
-        "is reachable" + (f", or listen on {LOOPBACK_HOST}, as all seeds are on this host" if is_local_cluster else "")
+        f"is reachable{alternative}"
     )

@@ -28,8 +28,8 @@ MemberUrls: TypeAlias = Sequence[Sequence[str]]
 
 def peer_url_address(url: str) -> str:
     """Return the `host:port` of a peer URL in lower case; empty unless it is `http[s]://host:port`."""
-    scheme, _, address = url.partition("://")
-    host, percent_sign, zone_and_port = decode_zone(address).partition("%")
+    scheme, _, url_address = url.partition("://")
+    host, percent_sign, zone_and_port = decode_zone(url_address).partition("%")
     address = host.lower() + percent_sign + zone_and_port
     try:
         split_listen_address("", address)
@@ -86,7 +86,8 @@ def check_member_settings(config: Config, problems: Problems) -> None:
         for url in split_names(config.etcd_peer_urls):
             if not peer_url_address(url):
                 raise ConfigInvalid(f"etcd_peer_urls = {url!r}: expected http://host:port or https://host:port")
-    member = configured_etcd_member(config, 0)
+
+    member = configured_etcd_member(config, node_id=0)
     if not member.is_within_size_limit:
         raise ConfigInvalid(
             f"member_name, etcd_peer_urls and etcd_advertise take {member.size_bytes} bytes together, over the limit "

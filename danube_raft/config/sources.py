@@ -52,24 +52,31 @@ def load(
         path = None
         with found.guard():
             path = None if file is None else parse_path("configuration file", file)
-            file_settings = file_settings or (FileSettings({}, {}) if path is None else read_config_file(path))
-        raw_values, source_by_setting = _read_overrides(flags or {})
+            if file_settings is None:
+                file_settings = FileSettings({}, {}) if path is None else read_config_file(path)
+
+        overrides, source_by_setting = _read_overrides(flags or {})
         if file_settings is None:
-            found.doubtful_settings |= setting_descriptions().keys() - raw_values.keys()
+            # The file could not be read, and may specify any setting.
+            found.doubtful_settings |= setting_descriptions().keys() - overrides.keys()
             file_settings = FileSettings({}, {})
         for name, message in file_settings.duplicates:
             found.add(message, name)
-        for name in file_settings.line_numbers.keys() - raw_values.keys():
+        for name in file_settings.line_numbers.keys() - overrides.keys():
             source_by_setting[name] = f"line {file_settings.line_numbers[name]} of {path}"
-        raw_values = {**(base_values or {}), **file_settings.values, **raw_values}
+
+        raw_values = {**(base_values or {}), **file_settings.values, **overrides}
         specified = {**(defaults or {}), **_parse_values(raw_values, source_by_setting, found)}
         if file_settings.broker is not None:
             addresses = _derive_from_broker(file_settings.broker, specified, found)
             source_by_setting |= dict.fromkeys(addresses.keys() - specified.keys(), f"derived from {path}")
             specified = addresses | specified
         specified = {**derive_defaults(specified), **specified}
-        found.has_unreadable_values |= len(found.messages) > earlier_error_count
-        config = Config(**(scale_defaults(measure_volume_bytes(Config(**specified).data_dir)) | specified))
+        if len(found.messages) > earlier_error_count:
+            found.has_unreadable_values = True
+
+        volume_bytes = measure_volume_bytes(Config(**specified).data_dir)
+        config = Config(**(scale_defaults(volume_bytes) | specified))
         config = replace(config, seed_nodes=resolve_wildcard_seeds(config))
         _validate_and_name_sources(config, source_by_setting, found)
         if len(found.messages) > earlier_error_count:
@@ -85,7 +92,8 @@ def _read_overrides(flags: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str,
     for variable, value in os.environ.items():
         name = variables.setting_for_variable(variable)
         if name:
-            raw_values[name], source_by_setting[name] = value, f"environment variable {variable}"
+            raw_values[name] = value
+            source_by_setting[name] = f"environment variable {variable}"
     for name, value in flags.items():
         if value is not None:
             raw_values[name] = value
@@ -127,11 +135,12 @@ def _parse_values(raw_values: Mapping[str, Any], origins: Mapping[str, str], pro
         origin = origins.get(name)
         setting = settings.get(name)
         if setting is None:
-            problems.add(
-                f"unknown setting {name!r}" + (f" in {origin}" if origin else "") + _unknown_setting_hint(name, value),
-                *_guess_intended_settings(name, value) - raw_values.keys(),
-            )
+            location = f" in {origin}" if origin else ""
+            hint = _unknown_setting_hint(name, value)
+            missing_settings = _guess_intended_settings(name, value) - raw_values.keys()
+            problems.add(f"unknown setting {name!r}{location}{hint}", *missing_settings)
             continue
+
         try:
             parsed_values[name] = _parse_value(setting, value)
         except ValueError as error:
@@ -147,7 +156,9 @@ def _first_description_sentence(setting: Field[Any]) -> str:
     """Return the first sentence of the description of a setting, for use inside an error message."""
     sentence = str(setting.metadata["doc"]).partition(". ")[0].removesuffix(".")
     first_word = sentence.split()[0]
-    return sentence if first_word.isupper() or first_word == "Raft" else sentence[0].lower() + sentence[1:]
+    if first_word.isupper() or first_word == "Raft":
+        return sentence
+    return sentence[0].lower() + sentence[1:]
 
 
 def _unknown_setting_hint(name: str, value: Any) -> str:
@@ -163,16 +174,21 @@ def _unknown_setting_hint(name: str, value: Any) -> str:
 
 def _guess_intended_settings(name: str, value: Any) -> set[str]:
     """Return the settings that may be missing only because of this unknown name."""
-    names = [f"{name}_{key}" for key in value] + list(map(str, value)) if isinstance(value, dict) else [name]
+    names = [name]
+    if isinstance(value, dict):
+        # A nested key may be a setting with or without the name of its block.
+        names = [f"{name}_{key}" for key in value] + list(map(str, value))
     return set(filter(None, map(variables.closest_name, names)))
 
 
 def _parse_value(setting: Field[Any], value: Any) -> Any:
     """Parse a value and check its range. Raises ValueError, which describes the allowed values."""
     parsed = values.parse_setting(setting.name, str(setting.type), value)
-    minimum, maximum = setting.metadata["low"], setting.metadata["high"]
+    minimum = setting.metadata["low"]
+    maximum = setting.metadata["high"]
     if (minimum is None or parsed >= minimum) and (maximum is None or parsed <= maximum):
         return parsed
+
     unit = setting.name.rpartition("_")[2].replace("max", "").replace("keep", "")
     allowed_range = f"at least {minimum:,} {unit}" if maximum is None else f"{minimum:,} to {maximum:,} {unit}"
     raise ValueError(f"expected {allowed_range.strip()}")

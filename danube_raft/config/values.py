@@ -117,11 +117,15 @@ def _parse_addresses(value: Any) -> tuple[str, ...]:
 def _parse_int(name: str, value: Any) -> int:
     parse: Callable[[str], int]
     if name.endswith("_ms"):
-        parse, expectation = quantity.parse_duration_ms, quantity.EXPECTED_DURATION
+        parse = quantity.parse_duration_ms
+        expectation = quantity.EXPECTED_DURATION
     elif name.endswith("_bytes"):
-        parse, expectation = quantity.parse_size_bytes, quantity.EXPECTED_SIZE
+        parse = quantity.parse_size_bytes
+        expectation = quantity.EXPECTED_SIZE
     else:
-        parse, expectation = quantity.parse_count, quantity.EXPECTED_COUNT
+        parse = quantity.parse_count
+        expectation = quantity.EXPECTED_COUNT
+
     if isinstance(value, str):
         return parse(value)
     with suppress(TypeError, ValueError, OverflowError):

@@ -67,8 +67,10 @@ def unknown_variable_warnings(environment: Mapping[str, str], min_similarity: fl
     warnings = []
     for variable, value in sorted(environment.items()):
         name = variable.lower().removeprefix(PREFIX.lower())
-        if name == variable.lower() or name in known_names or is_kubernetes_variable(name.upper(), value):
+        has_prefix = name != variable.lower()
+        if not has_prefix or name in known_names or is_kubernetes_variable(name.upper(), value):
             continue
+
         suggestion = closest_name(name.replace("-", "_"), known_names, min_similarity or 0.6)
         hint = f"did you mean {PREFIX}{suggestion.upper()}?" if suggestion else "see danube-raft node start --help"
         if suggestion or not min_similarity:

@@ -64,7 +64,8 @@ def _freeze_gc_survivors(phase: str, info: dict[str, int]) -> None:
     frozen before a collection can scan them.
     """
     has_survivors = phase == "stop" and info["generation"] > 0
-    if has_survivors or (phase == "start" and gc.get_count()[0] > FREEZE_GC_THRESHOLD_FACTOR * gc.get_threshold()[0]):
+    is_large_change = phase == "start" and gc.get_count()[0] > FREEZE_GC_THRESHOLD_FACTOR * gc.get_threshold()[0]
+    if has_survivors or is_large_change:
         gc.freeze()
 
 
@@ -94,10 +95,18 @@ def run(process_name: str, boot: Boot) -> int:
     try:
         local_socket_address = ipc_address(boot.socket_dir, boot.identity.boot_epoch)
         handler = build_handler(
-            process_name, boot, context, context, local_socket_address, endpoints, True, _freeze_heap
+            process_name,
+            boot,
+            context,
+            context,
+            local_socket_address,
+            endpoints,
+            runs_in_own_process=True,
+            on_state_loaded=_freeze_heap,
         )
         gc.collect()
         _freeze_heap()
+
         core_edges = {name: cast("LocalEdge", endpoints[name]) for name in PROCESSES if name in endpoints}
         try:
             Loop(handler, endpoints, boot.config, (sys.stdin.fileno(),), keep_alive_edges=core_edges).run()
@@ -127,23 +136,28 @@ def _prepare_and_run(process_name: str, data_dir: str) -> int:
     prctl.set_command_line([f"dr-{process_name}", data_dir])
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(signum, signal.SIG_IGN)
+
     boot = Boot.from_request(read_request())
     prepare_child(f"dr-{process_name}", boot.pid)
     faulthandler.enable()
     faulthandler.register(signal.SIGUSR1, all_threads=True)
+
     if boot.drop_counter_fd is not None:
         sys.stderr = open_dropping_stream(
             sys.stderr.fileno(), boot.drop_counter_fd, sys.stderr.encoding, sys.stderr.errors
         )
     logs.configure(boot.config, process_name, boot.identity.node_id)
+
     raise_descriptor_limit()
     boot = boot._replace(pid=os.getpid())
     if process_name != KV:
         trim_heap_periodically()
+
     if process_name == ETCD:
         from danube_raft.etcd.api.process import serve  # noqa: PLC0415 -- the others do not need its libraries
 
         return serve(boot)
+
     gc.set_threshold(GC_THRESHOLD)
     gc.callbacks.append(_freeze_gc_survivors)
     return run(process_name, boot)

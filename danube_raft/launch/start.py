@@ -97,13 +97,15 @@ log = logging.getLogger("danube_raft.bootstrap")
 
 def resolve_config(config: Config, umask: int) -> Config:
     """Return the settings that the node runs with. Paths become absolute, because it changes its working directory."""
-    paths: dict[str, Any] = {
-        name: str(Path(path).absolute())
-        for name in PATH_SETTINGS
-        if (path := getattr(config, name)) and not (name == "backup_dir" and is_url(path))
-    }
+    paths: dict[str, Any] = {}
+    for name in PATH_SETTINGS:
+        path = getattr(config, name)
+        if path and not (name == "backup_dir" and is_url(path)):
+            paths[name] = str(Path(path).absolute())
     paths |= {name: make_socket_paths_absolute(config.parse_etcd_urls(name)) for name in LISTEN_SETTINGS}
-    config = replace(config, etcd_socket_mode=config.etcd_socket_mode or f"{0o777 & ~umask:03o}", **paths)
+
+    socket_mode = config.etcd_socket_mode or f"{0o777 & ~umask:03o}"
+    config = replace(config, etcd_socket_mode=socket_mode, **paths)
     return fit_settings_to_memory(config, apply_limit_setting(config, read_memory_limit()))
 
 
@@ -146,6 +148,7 @@ def locked_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
     """
     data_dir = DataDir(locate_store(config.data_dir))
     check_data_dir(config, data_dir)
+
     data_dir.acquire(config.raft_address, config.client_address, wait_ms=DATA_DIR_LOCK_WAIT_MS, inheritable=inheritable)
     try:
         check_store(config, data_dir)
@@ -157,6 +160,7 @@ def locked_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
                 "keep it on a volume",
                 config.data_dir,
             )
+
         ensure_identity(config, data_dir)
         yield data_dir
     finally:
@@ -192,6 +196,7 @@ def provide_cluster_keys(
             check_certificates(config, needs_peers=False)
         yield known_keys
         return
+
     from danube_raft.node.key_delivery.provision import start_key_delivery  # noqa: PLC0415 -- it imports ssl
 
     status_view = view or NodeView()
@@ -228,9 +233,11 @@ def ensure_cluster(
     assert identity is not None, "a locked data directory has an identity"
     for warning in unknown_variable_warnings(os.environ):
         log.warning("%s", warning)
+
     if identity.cluster_id:
         return True
     check_can_start_empty(config)
+
     if config.seed_nodes:
         bootstrap_handler = Bootstrap(config, data_dir, secrets.randbelow, wall_clock_ms, member_urls)
         if view is not None:
@@ -238,6 +245,7 @@ def ensure_cluster(
         with bootstrap_endpoints(config, read_node_keys(cluster_keys, data_dir), member_urls) as endpoints:
             Loop(bootstrap_handler, endpoints, config, stop_descriptors).run()
         return bootstrap_handler.done
+
     bootstrap_record = data_dir.read_bootstrap_record()
     if bootstrap_record is not None:
         raise ConfigInvalid(
@@ -258,6 +266,7 @@ def _prepare_member_dir(
         log.info("the node's log is in %s, not in etcd's WAL directory %s", data_dir.store.log_path, data_dir.wal_dir)
     if config.expect_data and data_dir.is_new_member():
         DataDir(locate_store(config.data_dir)).check_has_data()
+
     data_dir.acquire_for_conversion(DATA_DIR_LOCK_WAIT_MS)
     try:
         if data_dir.migrate_store():
@@ -267,7 +276,7 @@ def _prepare_member_dir(
         data_dir.create_store_dir()
         return True
     finally:
-        view.wait_reason = str
+        view.wait_reason = str  # returns an empty reason
         data_dir.release()
 
 
@@ -349,7 +358,8 @@ def _start_probe_process(config: Config, cleanup: ExitStack) -> None:
     if not config.etcd_metrics_listen:
         return
     has_log = DataDir(locate_store(config.data_dir)).has_log()
-    if ConvertedDir(config.data_dir).needs_conversion() or (not has_log and has_other_seeds(config)):
+    needs_conversion = ConvertedDir(config.data_dir).needs_conversion()
+    if needs_conversion or (not has_log and has_other_seeds(config)):
         # The node can start without this process, so a failure to spawn it is no error.
         with suppress(OSError):
             child = cleanup.enter_context(start_child("danube_raft.etcd.api.startup_probes", stderr=child_stderr_fd()))
@@ -373,11 +383,14 @@ def serve(
     `member_urls` are the peer URLs of the seeds, which a node without a cluster cannot learn from its data directory.
     """
     check_syscall_filter()
-    systemd = Systemd(embedded=application_pipe is not None)
+    is_embedded = application_pipe is not None
+    systemd = Systemd(embedded=is_embedded)
     view = view or NodeView()
+
     with ExitStack() as running:
         fork_server = running.enter_context(closing(ForkServer()))
         fork_server.start(CORE_PROCESS_MODULES + (ETCD_PROCESS_MODULES if config.etcd_listen else ()))
+
         original_umask = os.umask(0o077)
         view.log_relay = relay_standard_streams(logs.format_drop_warning)
         logs.configure(config, "supervisor")
@@ -385,6 +398,7 @@ def serve(
         stop_descriptors = (stop_request.descriptor,)
         start_orphan_reaper()
         systemd.report_start(lambda: view.wait_reason() if view.phase == BOOTSTRAPPING else "", stop_request.descriptor)
+
         config = resolve_config(config, original_umask)
         check_prerequisites(config)
         known_keys = read_cluster_keys(config)
@@ -403,7 +417,14 @@ def serve(
         running.enter_context(serve_health(config, view))
         keys = running.enter_context(
             provide_cluster_keys(
-                config, data_dir, stop_descriptors, member_urls, 0, known_keys, lambda: view.key_recipients, view
+                config,
+                data_dir,
+                stop_descriptors,
+                member_urls,
+                optional_node_count=0,
+                known_keys=known_keys,
+                list_recipients=lambda: view.key_recipients,
+                view=view,
             )
         )
         if keys is None or not ensure_cluster(config, data_dir, stop_descriptors, view, keys, member_urls):
@@ -413,7 +434,6 @@ def serve(
         if data_dir.path != Path(config.data_dir):
             ConvertedDir(config.data_dir, config.etcd_wal_dir).fence_store()
         running.enter_context(schedule_backups(config, view))
-        is_embedded = application_pipe is not None
         Supervisor(config, data_dir, stop_descriptors, view, keys, is_embedded, systemd, fork_server).run()
         # A launcher also stops a node that never becomes ready, and such a loop must raise an alert.
         if view.has_served:

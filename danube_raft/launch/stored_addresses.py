@@ -36,15 +36,18 @@ def read_stored_addresses(path: str | Path, etcd_wal_dir: str = "") -> StoredAdd
     data_dir = ConvertedDir(path, etcd_wal_dir)
     if data_dir.needs_conversion():
         return _read_etcd_addresses(data_dir.member_dir, data_dir.wal_dir)
+
     store = DataDir(locate_store(path))
     identity = store.last_known_identity()
     if identity is None:
         return StoredAddresses()
+
     with convert_os_errors(store.path, "read"):
         configuration = _read_configuration_in_child(store)
     if not configuration.members:
         # The log may have been lost, and any URL updated since the bootstrap. The addresses are only hints.
         configuration = Configuration(read_bootstrap_configuration(store).members)
+
     own_ids = (identity.node_id, *identity.replaces)
     own_member = next(filter(None, map(configuration.member, own_ids)), None)
     other_addresses = tuple(
@@ -62,13 +65,16 @@ def _read_etcd_addresses(member_dir: Path, wal_dir: Path | None) -> StoredAddres
         own_id, members = read_members(member_dir, wal_dir)
     urls_by_id = {member.member_id: member.peer_urls for member in members}
     own_urls = urls_by_id.pop(own_id, ())
-    return StoredAddresses(own_urls, "", tuple(map(first_peer_address, urls_by_id.values())))
+    other_addresses = tuple(map(first_peer_address, urls_by_id.values()))
+    return StoredAddresses(peer_urls=own_urls, other_addresses=other_addresses)
 
 
 def _listed_address(configuration: Configuration, member: Member) -> str:
     """Return the address at which a member is expected after its next start."""
     urls = configuration.peer_urls(member.node_id)
-    return member.raft_addr if has_peer_url(urls, member.raft_addr) else first_peer_address(urls) or member.raft_addr
+    if has_peer_url(urls, member.raft_addr):
+        return member.raft_addr
+    return first_peer_address(urls) or member.raft_addr
 
 
 def _read_configuration_in_child(store: DataDir) -> Configuration:
@@ -78,7 +84,9 @@ def _read_configuration_in_child(store: DataDir) -> Configuration:
         with os.fdopen(write_end, "wb", buffering=0) as writer:
             pid = fork_child(lambda: _write_configuration(store, writer))
         output = reader.read()
-    if os.waitpid(pid, 0)[1]:
+
+    _, wait_status = os.waitpid(pid, 0)
+    if wait_status:
         raise DiskFailed(output.decode(errors="replace") or f"the process that read {store.log_path} has failed")
     return unpack_configuration(output) if output else Configuration()
 

@@ -106,7 +106,8 @@ class _Occupant(NamedTuple):
 
 def check_swap(config: Config, findings: Findings, client_certificate: str = "") -> None:
     """Add to `findings` what a start with these settings would meet."""
-    guard, data_dir = findings.guard, ConvertedDir(config.data_dir, config.etcd_wal_dir)
+    guard = findings.guard
+    data_dir = ConvertedDir(config.data_dir, config.etcd_wal_dir)
     with guard():
         config = resolve_config(config, umask=0o077)
     with guard():
@@ -114,27 +115,33 @@ def check_swap(config: Config, findings: Findings, client_certificate: str = "")
         # Another key file may be a pipe, which can be read only once.
         if config.has_key_delivery:
             read_cluster_keys(config)
-    occupant, report = _find_occupant(data_dir), None
+
+    occupant = _find_occupant(data_dir)
+    report = None
     with guard():
         _check_permissions(data_dir, findings)
     with guard():
         report = _check_layout(config, data_dir, occupant, findings)
     with suppress(OSError):
         _describe_log_disk(data_dir, findings)
+
     _check_listeners(config, occupant, findings)
     with guard():
         check_syscall_filter()
         if occupant is not None:
             check_unit_syscall_filter(occupant.pid)
+
     obstacle_count = len(findings.obstacles)
     with guard():
         _check_certificates(config, report, client_certificate, findings)
     # With an unusable certificate, every peer would appear to be down.
     can_query_peers = len(findings.obstacles) == obstacle_count
+
     _check_limits_are_visible(occupant, findings)
     _check_open_files(config, occupant, findings)
     _check_task_limit(occupant, findings)
     memory_limit = _check_memory_limit(config, occupant, findings)
+
     if report is not None:
         with guard():
             _check_peers(config, report, occupant, findings, can_query_peers=can_query_peers)
@@ -150,7 +157,8 @@ def check_swap(config: Config, findings: Findings, client_certificate: str = "")
 
 def _check_permissions(data_dir: ConvertedDir, findings: Findings) -> None:
     with suppress(OSError):
-        if (owner := data_dir.path.stat().st_uid) != os.geteuid():
+        owner = data_dir.path.stat().st_uid
+        if owner != os.geteuid():
             findings.warnings.append(
                 f"{data_dir.path} belongs to user {user_name(owner)}, but the permissions were checked for user "
                 f"{user_name(os.geteuid())}: run the check as the user that runs etcd"
@@ -197,6 +205,7 @@ def _check_layout(
     """Return the report on etcd's files, if a start would convert them. Raises Fatal."""
     data_dir.check_wal_dir()
     subject = f"data directory: {data_dir.path}"
+
     if data_dir.needs_conversion() and has_etcd_data(data_dir.member_dir):
         with findings.guard(), convert_os_errors(data_dir.path, "read"):
             store_migration.check_etcd_data_is_current(data_dir)
@@ -210,6 +219,7 @@ def _check_layout(
                 "you stop it, or the conversion may be unable to prove that the database is complete"
             )
         return report
+
     if data_dir.needs_conversion():
         findings.facts.append(f"{subject} holds an incomplete conversion, which the next start resumes")
     elif data_dir.is_new_member():
@@ -230,8 +240,11 @@ def _check_layout(
 
 def _describe_log_disk(data_dir: ConvertedDir, findings: Findings) -> None:
     """A link or a mount point can give etcd's WAL its own disk too. Raises OSError."""
-    log_path, wal_dir = data_dir.store.log_path, data_dir.wal_dir or data_dir.member_dir / "wal"
-    log_place, wal_place = (nearest_existing_path(path).resolve() for path in (log_path, wal_dir))
+    log_path = data_dir.store.log_path
+    wal_dir = data_dir.wal_dir or data_dir.member_dir / "wal"
+    log_place = nearest_existing_path(log_path).resolve()
+    wal_place = nearest_existing_path(wal_dir).resolve()
+
     findings.facts.append(f"log: {log_path}, on {_describe_disk(log_place)}")
     if log_place.stat().st_dev != wal_place.stat().st_dev:
         findings.warnings.append(
@@ -252,8 +265,10 @@ def _describe_disk(path: Path) -> str:
 
 def _check_listeners(config: Config, occupant: _Occupant | None, findings: Findings) -> None:
     listeners = [("raft_listen", resolve_listen_address(address)) for address in config.raft_listen_addresses]
-    listeners += [("client_listen", resolve_listen_address(config.client_listen))] if config.has_client_port else []
-    listeners += [("health_listen", config.health_listen)] if config.health_listen else []
+    if config.has_client_port:
+        listeners.append(("client_listen", resolve_listen_address(config.client_listen)))
+    if config.health_listen:
+        listeners.append(("health_listen", config.health_listen))
     for name in LISTEN_SETTINGS:
         for url in config.parse_etcd_urls(name):
             if not url.is_unix:
@@ -262,6 +277,7 @@ def _check_listeners(config: Config, occupant: _Occupant | None, findings: Findi
                 findings.obstacles.append(
                     f"cannot create the socket {url.address} ({name}): let this user write to its directory"
                 )
+
     for name, address in dict.fromkeys(listeners):
         try:
             check_port_is_free(name, address, lambda port: occupant is not None and occupant.may_listen_on(port))
@@ -283,27 +299,39 @@ def _check_peers(
 ) -> None:
     addresses = list_other_addresses(config, report)
     for address in addresses:
-        dial_addresses, failures = list_dial_addresses(address, list_member_urls(report)), []
+        dial_addresses = list_dial_addresses(address, list_member_urls(report))
         findings.obstacles += [
             f"the peer address {each} has no valid host name; correct it with `etcdctl member update`"
             for each in dial_addresses
             if not has_valid_host(each)
         ]
+
+        failures = []
         for dial_address in dial_addresses:
-            if cause := _describe_connection_failure(config, dial_address):
-                failures.append(f"{dial_address} is unreachable: {cause}")
-            elif can_query_peers and (fault := _describe_other_listener(config, report, dial_address)):
-                failures.append(f"{dial_address} {fault}")
-            else:
+            failure = _describe_peer_failure(config, report, dial_address, can_query=can_query_peers)
+            if not failure:
                 break
+            failures.append(failure)
         else:
             # Once this member is stopped, the others are probably stopped too.
             is_obstacle = occupant is not None or not any(map(lookup, dial_addresses))
-            (findings.obstacles if is_obstacle else findings.warnings).append(
+            messages = findings.obstacles if is_obstacle else findings.warnings
+            messages.append(
                 f"the member at {', and '.join(failures)}. The conversion waits for all members, so start it "
                 "with its data, correct its URL with `etcdctl member update`, or remove it with `etcdctl member remove`"
             )
+
     findings.facts.append(f"peers: {', '.join(addresses) or 'none'}; this member is {config.raft_address}")
+
+
+def _describe_peer_failure(config: Config, report: MemberDirReport, address: str, *, can_query: bool) -> str:
+    """Return why no member of this cluster was found at `address`; empty if one may be there."""
+    if cause := _describe_connection_failure(config, address):
+        return f"{address} is unreachable: {cause}"
+    if not can_query:
+        return ""
+    fault = _describe_other_listener(config, report, address)
+    return f"{address} {fault}" if fault else ""
 
 
 def _describe_other_listener(config: Config, report: MemberDirReport, address: str) -> str:
@@ -324,9 +352,11 @@ def _describe_connection_failure(config: Config, address: str) -> str:
     """Return why `address` leads to no other member; empty if it may. A URL such as `localhost` leads to this one."""
     try:
         with connect(address) as connection:
-            (ip, port, *_), is_local = connection.getpeername(), is_local_connection(connection)
+            ip, port, *_ = connection.getpeername()
+            is_local = is_local_connection(connection)
     except (NotListening, OSError) as error:
         return str(error)
+
     hosts = (ip, *WILDCARD_HOSTS) if is_local else (ip,)
     own_addresses = normalize_addresses(map(resolve_listen_address, config.raft_listen_addresses))
     is_own_port = not own_addresses.isdisjoint(normalize_addresses(f"{host}:{port}" for host in hosts))
@@ -339,9 +369,11 @@ def _describe_connection_failure(config: Config, address: str) -> str:
 def _check_certificates(config: Config, report: MemberDirReport | None, client_file: str, findings: Findings) -> None:
     has_peers = has_other_seeds(config) if report is None else len(report.members) > 1
     for obstacle in find_certificate_obstacles(config, client_file, has_peers=has_peers):
-        (findings.obstacles if obstacle.is_certain or obstacle.is_likely else findings.warnings).append(
-            obstacle.message
-        )
+        if obstacle.is_certain or obstacle.is_likely:
+            findings.obstacles.append(obstacle.message)
+        else:
+            findings.warnings.append(obstacle.message)
+
     paths = (config.raft_cert_file, config.raft_client_cert_file, config.etcd_cert_file, client_file)
     findings.facts.append(f"certificates: {', '.join(dict.fromkeys(filter(None, paths))) or 'none'}")
     if config.etcd_client_ca_file and not client_file:
@@ -364,6 +396,7 @@ def _check_limits_are_visible(occupant: _Occupant | None, findings: Findings) ->
             "as root on etcd's host, or in a container with --pid container:ETCD_CONTAINER"
         )
         return
+
     visibilities = {find_cgroups(controller, occupant.pid).visibility for controller in ("memory", "pids")}
     if visibilities & {Visibility.NONE, Visibility.WITHOUT_ANCESTORS}:
         subject = "cgroup" if Visibility.NONE in visibilities else "parent cgroups"
@@ -381,20 +414,29 @@ def _check_limits_are_visible(occupant: _Occupant | None, findings: Findings) ->
 def _read_resource_limit(pid: int, name: str) -> tuple[int, int] | None:
     """Return the soft and hard limit; None if unlimited or unknown. Unlike prlimit, this needs no privilege."""
     match = re.search(rf"Max {name} +(\d+) +(\d+)?", read_kernel_text(Path(f"/proc/{pid or 'self'}/limits")))
-    return (int(match[1]), int(match[2] or resource.RLIM_INFINITY)) if match else None
+    if match is None:
+        return None
+    return int(match[1]), int(match[2] or resource.RLIM_INFINITY)
 
 
 def _check_task_limit(occupant: _Occupant | None, findings: Findings) -> None:
     """The kernel counts threads as processes. libzmq aborts if it cannot start a thread."""
     pid = occupant.pid if occupant is not None else 0
-    status, rooms = read_counters(Path(f"/proc/{pid or 'self'}/status")), []
+    status = read_counters(Path(f"/proc/{pid or 'self'}/status"))
+
+    rooms = []
     if limit := read_task_limit(find_cgroups("pids", pid)):
         other_count = max(limit.used_count - _count_threads(pid), 0)
-        source = f"pids.max of {limit.max_count}" + f", of which other processes use {other_count}" * (other_count > 0)
+        source = f"pids.max of {limit.max_count}"
+        if other_count:
+            source += f", of which other processes use {other_count}"
         rooms.append((limit.max_count - other_count, source, "pids_limit, podPidsLimit or TasksMax"))
     # This limit does not apply to root.
-    if status.get("Uid") and (user_limit := _read_resource_limit(pid, "processes")):
-        rooms.append((user_limit[0], f"RLIMIT_NPROC of {user_limit[0]}", "the ulimit nproc or LimitNPROC"))
+    user_limits = _read_resource_limit(pid, "processes") if status.get("Uid") else None
+    if user_limits is not None:
+        soft_limit, _ = user_limits
+        rooms.append((soft_limit, f"RLIMIT_NPROC of {soft_limit}", "the ulimit nproc or LimitNPROC"))
+
     description = min(rooms)[1] if rooms else "no limit"
     findings.facts.append(f"processes and threads: {description} for {_name_limit_origin(pid)}")
     findings.obstacles += [
@@ -415,14 +457,22 @@ def _count_threads(pid: int) -> int:
 
 def _check_open_files(config: Config, occupant: _Occupant | None, findings: Findings) -> None:
     """The node inherits etcd's hard limit from their launcher, and both raise the soft limit to it."""
-    pid, limit = 0, resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    if occupant and (limits := _read_resource_limit(occupant.pid, "open files")):
-        pid, limit = occupant.pid, limits[1]
-    capacity, etcd_capacity = max_etcd_connections(limit, config.connections_max), limit - ETCD_RESERVED_DESCRIPTORS
+    pid = 0
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if occupant is not None:
+        occupant_limits = _read_resource_limit(occupant.pid, "open files")
+        if occupant_limits is not None:
+            pid = occupant.pid
+            _, limit = occupant_limits
+
+    capacity = max_etcd_connections(limit, config.connections_max)
+    etcd_capacity = limit - ETCD_RESERVED_DESCRIPTORS
     findings.facts.append(f"open files: {capacity} etcd clients fit the limit of {limit} for {_name_limit_origin(pid)}")
+
     ports = {split_host_port(url.address).port for url in config.parse_etcd_urls("etcd_listen") if not url.is_unix}
     remedy = "raise connections_max" if capacity < etcd_capacity else "raise the launcher's limit on open files"
-    if occupant and (client_count := occupant.count_clients(ports)) > capacity:
+    client_count = 0 if occupant is None else occupant.count_clients(ports)
+    if occupant is not None and client_count > capacity:
         findings.obstacles.append(f"etcd has {client_count} clients, but the node would serve {capacity}: {remedy}")
     elif capacity < etcd_capacity:
         findings.warnings.append(f"etcd admits {etcd_capacity} clients, but the node would serve {capacity}: {remedy}")
@@ -439,6 +489,7 @@ def _check_memory_limit(config: Config, occupant: _Occupant | None, findings: Fi
     limit = apply_limit_setting(config, system_limit)
     if limit is None:
         return None
+
     findings.facts.append(
         f"memory limit: {limit.limit_bytes // MIB} MiB ({limit.source}) for {_name_limit_origin(pid)}"
     )

@@ -69,12 +69,13 @@ def build_handler(
     """
     boot_epoch = boot.identity.boot_epoch
     counters: Counter[str] = Counter()
-    supervisor_edge = endpoints[SUPERVISOR] = LocalEdge(
-        context, edge_address(SUPERVISOR, process_name), False, boot_epoch
-    )
+
+    supervisor_edge = LocalEdge(context, edge_address(SUPERVISOR, process_name), bind=False, boot_epoch=boot_epoch)
+    endpoints[SUPERVISOR] = supervisor_edge
     for binding_process, connecting_process in _CONNECTED_PROCESS_PAIRS:
         if process_name in (binding_process, connecting_process):
-            is_binding, address = process_name == binding_process, edge_address(binding_process, connecting_process)
+            is_binding = process_name == binding_process
+            address = edge_address(binding_process, connecting_process)
             peer_process = connecting_process if is_binding else binding_process
             # No linger: the other process may already have exited, and needs no messages from one that is exiting.
             endpoints[peer_process] = LocalEdge(context, address, is_binding, boot_epoch, linger_ms=0)
@@ -96,14 +97,17 @@ def build_handler(
         from danube_raft.node.transport.peer_query import QuerySocket  # noqa: PLC0415
         from danube_raft.node.transport.peers import PeerLinks, PeerPort  # noqa: PLC0415
 
-        consensus, keys = Consensus(boot, random.SystemRandom(), wall_clock_ms, counters), boot.keys
+        consensus = Consensus(boot, random.SystemRandom(), wall_clock_ms, counters)
+        keys = boot.keys
         if keys is not None:
             endpoints[AUTHENTICATOR] = Authenticator(port_context, counters, consensus.is_known_key)
         endpoints[PEERS] = PeerPort(port_context, boot.config, counters, keys)
-        links = endpoints[LINKS] = PeerLinks(context, counters, keys)
+        links = PeerLinks(context, counters, keys)
+        endpoints[LINKS] = links
         cluster_keys = keys.cluster if keys else ()
         endpoints[QUERIES] = QuerySocket(context, boot.config, counters, cluster_keys, links.find_connected_ip)
         return consensus
+
     handler = _build_kv_server(boot, counters, report_progress, on_state_loaded)
     connection_limit = ConnectionLimit(boot.config.connections_max)
     endpoints[AUTHENTICATOR] = Authenticator(
@@ -114,6 +118,7 @@ def build_handler(
         connection_limit,
         lambda key: handler.access.is_trusted_key(port.key_of_connection(key)),
     )
+
     internal_port = None
     if runs_in_own_process:
         internal_port = InternalPort(port_context, internal_client_address(boot.socket_dir), counters, boot.keys)
@@ -135,14 +140,17 @@ def _build_log_writer(boot: Boot, report_progress: Callable[[str], None]) -> Han
     from danube_raft.storage.log_store import RocksLogStore  # noqa: PLC0415
     from danube_raft.storage.snapshot_store import SnapshotDir  # noqa: PLC0415
 
-    data_dir, cluster_id = locate_store(boot.config.data_dir), boot.identity.cluster_id
+    data_dir = locate_store(boot.config.data_dir)
+    cluster_id = boot.identity.cluster_id
     store = RocksLogStore(data_dir / "log", report_progress)
     mark_file = durable_mark.ThreadedMarkFile(data_dir / durable_mark.FILE_NAME)
     snapshot_dir = SnapshotDir(data_dir / SNAPSHOTS_DIR, cluster_id)
     snapshot_io = SnapshotIo(snapshot_dir, cluster_id, partial(report_progress, ""))
+
     min_free_bytes = RECLAIM_SPACE_THRESHOLD_FACTOR * boot.config.low_space_bytes
     compact_log = (lambda: None) if boot.read_only else store.compact
     measure_free_bytes = partial(reclaim_space, data_dir, min_free_bytes, compact_log)
+
     with convert_os_errors(data_dir, "read"):
         files = StoreFiles(data_dir, store.database.find_lost_file, is_read_only=boot.read_only)
     return LogWriter(

@@ -41,7 +41,10 @@ MEMBER_ACTIONS = ("add", "promote", "demote", "remove", "transfer")
 NO_SPACE_ALARM = "nospace"
 CORRUPT_ALARM = "corrupt"
 
-READ_ACCESS, WRITE_ACCESS, FULL_ACCESS = ACCESS_TYPES = ("read", "write", "readwrite")
+READ_ACCESS = "read"
+WRITE_ACCESS = "write"
+FULL_ACCESS = "readwrite"
+ACCESS_TYPES = (READ_ACCESS, WRITE_ACCESS, FULL_ACCESS)
 """What a role may permit on a range of keys, in the order of etcd's permission types."""
 MAX_ETCD_NAME_BYTES = 512
 MAX_PASSWORD_HASH_BYTES = 256

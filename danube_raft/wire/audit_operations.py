@@ -8,7 +8,9 @@ from danube_raft.wire.declarations import READ, NonNegativeArg, Operation
 
 CAUSES: Final = ("request", "expiry", "revocation")
 """Why a revision exists. Snapshots store the position in this tuple."""
-REQUEST, EXPIRY, REVOCATION = range(len(CAUSES))
+REQUEST = CAUSES.index("request")
+EXPIRY = CAUSES.index("expiry")
+REVOCATION = CAUSES.index("revocation")
 
 
 class AuditRow(NamedTuple):

@@ -85,12 +85,17 @@ def prefix_end(prefix: AnyKey) -> AnyKey | None:
         if not prefix:
             return None
         last_code_point = ord(prefix[-1])
-        if last_code_point < 0x7F or (
-            last_code_point > 0x7F and last_code_point & UTF8_CONTINUATION_BITS_MASK != UTF8_CONTINUATION_BITS_MASK
-        ):
+        # Incrementing a character increments the last byte of its UTF-8, unless that byte is 0x7F or 0xBF.
+        has_highest_last_byte = (
+            last_code_point >= 0x7F and last_code_point & UTF8_CONTINUATION_BITS_MASK == UTF8_CONTINUATION_BITS_MASK
+        )
+        if not has_highest_last_byte:
             return prefix[:-1] + chr(last_code_point + 1)
+
     stem = key_bytes(prefix).rstrip(b"\xff")
-    return to_key(stem[:-1] + bytes((stem[-1] + 1,))) if stem else None
+    if not stem:
+        return None
+    return to_key(stem[:-1] + bytes((stem[-1] + 1,)))
 
 
 def prefix_range(prefix: AnyKey) -> tuple[AnyKey, AnyKey | None]:
@@ -103,10 +108,14 @@ def leading_segments(key: str, *, include_second_segment: bool) -> str:
 
     A key without such a slash is returned whole.
     """
-    end = key.find("/", 1) + 1
-    if not end:
+    first_end = key.find("/", 1) + 1
+    if not first_end:
         return key
-    return key[: (include_second_segment and key.find("/", end) + 1) or end]
+    if include_second_segment:
+        second_end = key.find("/", first_end) + 1
+        if second_end:
+            return key[:second_end]
+    return key[:first_end]
 
 
 def quote_name(name: bytes) -> str:

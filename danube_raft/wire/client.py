@@ -149,17 +149,20 @@ def check(request: Any) -> Request:
             f"unsupported protocol version: this node supports only version {VERSION}"
             f"{arguments.explain_float(request[0])}"
         )
+
     op = request[OP]
     declaration = OPERATIONS.get(op) if type(op) is str else None
     if declaration is None:
         quoted_op = ascii(op[:60]) if type(op) is str else "that is not a string"
         raise ProtocolVersion(f"unknown operation {quoted_op}")
+
     if len(request) < ARGS:
         request += (None,) * (ARGS - len(request))
     _check_header(request)
     if declaration.is_repeatable and request[SERIAL] is not None:
         # Drop the serial: deduplication could return another write's result, and would store a result needlessly.
         request = (*request[:CLIENT_ID], None, None, None, *request[ARGS:])
+
     max_arguments = declaration.max_arguments
     argument_count = len(request) - ARGS
     if argument_count != max_arguments:
@@ -168,6 +171,7 @@ def check(request: Any) -> Request:
                 f"{op} takes {declaration.min_arguments} to {max_arguments} arguments, got {argument_count}"
             )
         request += declaration.defaults[argument_count:]
+
     position = ARGS
     for name, validate, default in declaration.checks:
         if request[position] is not default:
@@ -187,19 +191,22 @@ def _check_header(request: WireArray) -> None:
         arguments.check_positive("timeout_ms", timeout_ms)
     if consistency is not None and consistency not in (SESSION, LINEARIZABLE, STALE):
         raise InvalidArgument("consistency must be session, linearizable or stale")
+
     if min_revision is not None:
         if type(min_revision) is not tuple or len(min_revision) != 2:
             raise InvalidArgument("min_revision must be [cluster id, revision]")
         arguments.check_non_negative("cluster id", min_revision[MIN_REVISION_CLUSTER_ID])
         arguments.check_non_negative("min_revision", min_revision[MIN_REVISION_NUMBER])
+
     if client_id is not None or serial is not None or low_water is not None:
         low_water_or_zero = 0 if low_water is None else low_water
-        if not (
+        is_session_valid = (
             type(client_id) is type(serial) is type(low_water_or_zero) is int
             and 1 <= client_id <= MAX_INTEGER
             and 1 <= serial <= MAX_INTEGER
             and 0 <= low_water_or_zero <= MAX_INTEGER
-        ):
+        )
+        if not is_session_valid:
             for name, value in ("client ID", client_id), ("serial", serial), ("low_water", low_water):
                 if explanation := arguments.explain_float(value):
                     raise InvalidArgument(f"{name} must be an integer{explanation}")

@@ -83,12 +83,17 @@ def to_authenticated_command(request: client.Request, public_key: str, feature_l
 
 def to_command(request: client.Request, feature_level: int = features.BASE) -> Command:
     """Convert a validated request to a command. A missing low water means that all lower serials have completed."""
-    name, arguments = request[client.OP], request[client.ARGS :]
+    name = request[client.OP]
+    arguments = request[client.ARGS :]
     if name in _WRITES_WITH_OMITTABLE_ARGUMENTS:
         arguments = _WRITE_DECLARATIONS[name].omit_defaults(arguments)
-    client_id, serial, low_water = request[client.CLIENT_ID], request[client.SERIAL], request[client.LOW_WATER]
+
+    client_id = request[client.CLIENT_ID]
+    serial = request[client.SERIAL]
+    low_water = request[client.LOW_WATER]
     if client_id is None or serial is None:
         return (name, NO_SESSION, 0, 0) + arguments  # noqa: RUF005 -- twice as fast as unpacking
+
     min_revision = request[client.MIN_REVISION]
     if min_revision is None or feature_level < features.EXPIRED_SESSIONS:
         return (name, client_id, serial, serial if low_water is None else low_water) + arguments  # noqa: RUF005
@@ -148,21 +153,27 @@ def _validate_item(command: Any) -> BatchItem | None:
     declaration = _WRITE_DECLARATIONS.get(name) if type(name) is str else None
     if declaration is None:
         return None
+
     omitted_argument_count = ARGUMENTS + declaration.max_arguments - len(command)
     if omitted_argument_count and not 0 < omitted_argument_count <= declaration.added_arguments:
         return None
+
     if type(low_water) is tuple and len(low_water) == 2:
         low_water, seen_revision = low_water
         if type(seen_revision) is not int:
             return None
         if low_water is None:
             low_water = serial
-    if not type(session) is type(serial) is type(low_water) is int:
-        if not (_is_authenticated_session(session) and type(serial) is type(low_water) is int):
-            return None
-        session = session[SESSION_CLIENT_ID]
-    if not (0 <= session <= MAX_INTEGER and 0 <= serial <= MAX_INTEGER and 0 <= low_water <= MAX_INTEGER):
+
+    if type(session) is type(serial) is type(low_water) is int:
+        client_id = session
+    elif _is_authenticated_session(session) and type(serial) is type(low_water) is int:
+        client_id = session[SESSION_CLIENT_ID]
+    else:
         return None
+    if not (0 <= client_id <= MAX_INTEGER and 0 <= serial <= MAX_INTEGER and 0 <= low_water <= MAX_INTEGER):
+        return None
+
     validated: WireArray = command
     checks = declaration.checks[:-omitted_argument_count] if omitted_argument_count else declaration.checks
     position = ARGUMENTS

@@ -112,8 +112,10 @@ def read_text(path: Path, *, check_mode: bool) -> str:
     """Read a key file without parsing it. Raises ConfigInvalid."""
     try:
         # Group access is allowed, because secrets mounted into a container are owned by root and a group.
-        if check_mode and (status := path.stat()).st_mode & 0o007:
-            raise ConfigInvalid(f"key file {path} is accessible to all users: {describe_public_file(path, status)}")
+        if check_mode:
+            status = path.stat()
+            if status.st_mode & 0o007:
+                raise ConfigInvalid(f"key file {path} is accessible to all users: {describe_public_file(path, status)}")
         return decode_key_file(path.read_bytes())
     except OSError as error:
         raise ConfigInvalid(f"cannot read key file {path}: {describe_read_error(error, path)}") from None
@@ -127,6 +129,7 @@ def _parse_line(line: str, kind: type[Key], source: str) -> Key:
         if "\0" in line:
             raise ConfigInvalid(f"{source} is not in key file format: it contains NUL bytes; save it as UTF-8")
         raise ConfigInvalid(f"{source} is not in key file format: expected a line that starts with {prefix}")
+
     try:
         data = base64.b64decode(line.removeprefix(prefix), altchars=b"-_", validate=True)
     except ValueError:

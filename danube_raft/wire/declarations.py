@@ -99,6 +99,7 @@ class Declaration:
         self.is_repeatable = options.get("is_repeatable", False)
         self.needs_space = options.get("needs_space", True)
         self.writes_data = options.get("writes_data", False)
+
         # A field whose name would be a Python keyword has a trailing underscore.
         self.arguments = tuple(
             [field._replace(name=field.name.rstrip("_")) for field in operation_type.declared_fields]
@@ -126,12 +127,15 @@ class Declaration:
         Values other than text are compared by identity, so that a 0 instead of False is kept and fails validation. The
         default of an added argument should therefore be None, a bool or 0, which keep their identity when decoded.
         """
-        kept_argument_count, defaults = len(values), self.defaults
+        kept_argument_count = len(values)
+        defaults = self.defaults
         if min_count is None:
             min_count = self.max_arguments - self.added_arguments
         while kept_argument_count > min_count:
-            value, default = values[kept_argument_count - 1], defaults[kept_argument_count - 1]
-            if value is not default and (type(value) is not str or value != default):
+            value = values[kept_argument_count - 1]
+            default = defaults[kept_argument_count - 1]
+            is_default = value is default or (type(value) is str and value == default)
+            if not is_default:
                 break
             kept_argument_count -= 1
         return values[:kept_argument_count]

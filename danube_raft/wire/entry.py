@@ -148,7 +148,9 @@ class Configuration(NamedTuple):
 
     def etcd_member(self, node_id: int) -> EtcdMember | None:
         """The row of the member with this node ID, or None."""
-        return next((row for row in self.etcd_members if row.node_id == node_id != 0), None)
+        if node_id == 0:  # every reservation has this node ID
+            return None
+        return next((row for row in self.etcd_members if row.node_id == node_id), None)
 
     def peer_urls(self, node_id: int) -> tuple[str, ...]:
         """The peer URLs in the row of the member with this node ID; empty if it has no row."""
@@ -201,6 +203,7 @@ def unpack_configuration(payload: bytes) -> Configuration:
     """
     fields = codec.unpack(payload)
     codec.expect(isinstance(fields, tuple) and len(fields) >= 3, "a configuration must have at least three fields")
+
     members, outgoing, history = fields[:3]
     codec.expect(
         isinstance(members, tuple)
@@ -210,6 +213,7 @@ def unpack_configuration(payload: bytes) -> Configuration:
         and all(_has_field_types(change, _CHANGE_RECORD_FIELD_TYPES) for change in history),
         "a configuration must list members, outgoing voters and recent changes",
     )
+
     etcd_members, etcd_cluster_id = fields[3:5] if len(fields) >= 5 else ((), 0)
     codec.expect(
         isinstance(etcd_members, tuple)
@@ -218,10 +222,12 @@ def unpack_configuration(payload: bytes) -> Configuration:
         and etcd_cluster_id >= 0,
         "a configuration must list etcd's members and cluster ID, or neither",
     )
+
     replaced_cluster_ids = fields[5] if len(fields) >= 6 else ()
     codec.expect(_is_id_list(replaced_cluster_ids), "a configuration must list replaced clusters by their IDs")
     recovery_ms = fields[6] if len(fields) >= 7 else 0
     codec.expect(type(recovery_ms) is int, "a configuration's recovery time must be an integer")
+
     return Configuration(
         tuple([Member(*member[:5]) for member in members]),
         outgoing,

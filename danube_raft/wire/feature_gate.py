@@ -44,13 +44,19 @@ _LEVEL_2_RANGE_STEP_ARGUMENTS = 13
 def check_write(request: Request, feature_level: int, size_bytes: int = 0) -> None:
     """Raise ProtocolVersion if a cluster at `feature_level` must not receive this write of `size_bytes`."""
     op = parse_operation(request)
-    if feature_level < features.LARGE_REQUESTS and (use := next(_find_large_requests(op, size_bytes), None)):
-        raise feature_level_error(use, features.LARGE_REQUESTS, LARGE_REQUEST_BELOW_LEVEL)
+    if feature_level < features.LARGE_REQUESTS:
+        use = next(_find_large_requests(op, size_bytes), None)
+        if use:
+            raise feature_level_error(use, features.LARGE_REQUESTS, LARGE_REQUEST_BELOW_LEVEL)
+
     if feature_level < op.declaration.feature_level:
         raise feature_level_error(f"the operation {op.declaration.name}", op.declaration.feature_level)
+
     for feature, find_uses in _RULES:
-        if feature_level < feature and (use := next(find_uses(op), None)):
-            raise feature_level_error(use, feature)
+        if feature_level < feature:
+            use = next(find_uses(op), None)
+            if use:
+                raise feature_level_error(use, feature)
 
 
 def feature_level_error(use: str, feature: int, details: str | None = None) -> ProtocolVersion:
@@ -100,6 +106,7 @@ def _find_formerly_reserved_keys(op: Operation[Any]) -> Iterator[str]:
     elif isinstance(op, TxnOp):
         for step in op.then + op.else_:
             yield from _find_formerly_reserved_keys(parse_step(step))
+
     for prefix, owners in ((COUNTERS_PREFIX, "counters"), (LEGACY_USERS_PREFIX, "users")):
         if has_prefix(key, prefix):
             yield f"a key below {prefix}, which is reserved for {owners},"
@@ -110,10 +117,12 @@ def _find_etcd_transactions(op: Operation[Any]) -> Iterator[str]:
         return
     if any(len(condition) > SHORT_CONDITION_LENGTH for condition in op.compare):
         yield "a condition with a relation or a range end"
+
     for branch in (op.then, op.else_):
         for name, *arguments in branch:
             if len(arguments) > _LEVEL_1_STEP_ARGUMENTS.get(name, 0):
                 yield f"this form of the step {name}"
+
         steps = list(map(parse_step, branch))
         keys = [step.key for step in steps if isinstance(step, DeleteOp)]
         prefixes = tuple(sorted([step.prefix for step in steps if isinstance(step, DeletePrefixOp)]))
@@ -148,9 +157,11 @@ def _find_large_transactions(op: Operation[Any]) -> Iterator[str]:
         and max(map(count_branch_items, (op.then, op.else_))) > limits.LEVEL_2_MAX_NESTED_TXN_STEPS
     ):
         yield f"a branch with more than {limits.LEVEL_2_MAX_NESTED_TXN_STEPS} nested items"
+
     for txn, depth in _walk_txns(op):
         if depth > limits.LEVEL_2_MAX_TXN_DEPTH:
             yield f"nesting transactions more than {limits.LEVEL_2_MAX_TXN_DEPTH} deep"
+
         bounds: list[AnyKey | None] = []
         for condition in map(parse_condition, txn.compare):
             bounds += condition.key, condition.end

@@ -92,8 +92,10 @@ def unpack(body: bytes) -> DeliveryMessage:
     codec.expect(type(array) is tuple and len(array) > 0, "a message must be an array that starts with its kind")
     kind, *fields = array
     codec.expect(type(kind) is int and 0 <= kind < len(_KINDS), "the kind of the message is unknown")
+
     message_type = _KINDS[kind]
     field_types = _FIELD_TYPES[message_type]
+    # A newer sender may have added fields, and an older sender omits those that have defaults.
     del fields[len(field_types) :]
     fields += map(message_type._field_defaults.get, message_type._fields[len(fields) :])
     codec.expect(

@@ -31,7 +31,8 @@ def is_waiter(prefix: str, key: str | bytes, lease: int) -> bool:
 
 def ends_with_lease_id(key: str | bytes, lease: int) -> bool:
     """Whether the last segment of a key is this lease ID. This identifies a waiter if the lock's name is unknown."""
-    _, slash, segment = (key if isinstance(key, str) else key.decode("latin-1")).rpartition("/")
+    text = key if isinstance(key, str) else key.decode("latin-1")
+    _, slash, segment = text.rpartition("/")
     return bool(slash) and segment in _spell_lease_id(lease)
 
 

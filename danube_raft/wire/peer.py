@@ -528,7 +528,10 @@ Message = (
 KINDS: tuple[type, ...] = get_args(Message)
 """Not `type[Message]`, because a loop over so large a union stalls mypy 2.5."""
 
-CONNECTIONS = CONTROL, BULK, PING = range(3)
+CONTROL = 0
+BULK = 1
+PING = 2
+CONNECTIONS = (CONTROL, BULK, PING)
 """The connections from one node to another (`node/transport/peers.py`)."""
 _CONNECTION_BY_TYPE = {AppendEntries: BULK, SnapshotChunk: BULK, ForwardBatch: BULK, PingReply: PING}
 
@@ -596,7 +599,9 @@ _SCHEMAS = tuple(map(_build_schema, KINDS))
 
 def connection_for(message: Message) -> int:
     """Return the connection on which a message travels."""
-    return PING if type(message) is Ping and message.padding else _CONNECTION_BY_TYPE.get(type(message), CONTROL)
+    if type(message) is Ping and message.padding:
+        return PING
+    return _CONNECTION_BY_TYPE.get(type(message), CONTROL)
 
 
 def pack(header: Header, message: Message) -> bytes:
@@ -619,20 +624,25 @@ def unpack(frame: codec.Buffer) -> tuple[Header, Message]:
     kind = fields[1]
     if fields[0] != VERSION or type(kind) is not int or not 0 <= kind < len(KINDS):
         raise Malformed("the peer message has an unknown version or kind")
+
     message_type, types, defaults, get_integer_fields, array_validators = _SCHEMAS[kind]
     boot_nonce = 0
     if fields[-2] is None and type(fields[-1]) is int:
-        fields, boot_nonce = fields[:-2], fields[-1]
+        boot_nonce = fields[-1]
+        fields = fields[:-2]
     if len(fields) != len(types):
         fields = fields[: len(types)] + defaults[len(fields) :]
+
     if tuple(map(type, fields)) != types or max(get_integer_fields(fields)) >= _INTEGER_LIMIT:
         raise Malformed(f"a field of {message_type.__name__} is missing or of the wrong type")
     for position, array_validator in array_validators:
         if not array_validator(fields[position]):
             raise Malformed(f"an array in {message_type.__name__} has invalid items")
+
     header = new_tuple(Header, fields[2:_HEADER_FIELD_COUNT] + (boot_nonce,))  # noqa: RUF005 -- faster than `_make`
     if min(header) < 0 or header.term >= TERM_LIMIT:
         raise Malformed("a number in the header is out of range")
+
     if message_type is AppendEntries:
         return header, _unpack_append_entries(fields[_HEADER_FIELD_COUNT:], header.term)
     message = new_tuple(message_type, fields[_HEADER_FIELD_COUNT:])
@@ -649,6 +659,7 @@ _MESSAGES_WITH_PACKED_FIELDS = frozenset(
 def _check_packed_fields(message: Message) -> None:
     if isinstance(message, NodeInfo) and message.latest_configuration_index:
         unpack_configuration(message.latest_configuration)
+
     if isinstance(message, NodeInfo | Invite) and message.configuration:
         unpack_configuration(message.configuration)
     elif isinstance(message, CompareLog | CompareLogReply):
@@ -672,7 +683,9 @@ def _unpack_append_entries(message_fields: WireArray, term: int) -> AppendEntrie
     prev_index, prev_term, commit_index, time_ms, raw_entries, boot_nonce, offer_index, attempt = message_fields
     if prev_index < 0 or prev_term < 0:
         raise Malformed("prev_index and prev_term of an AppendEntries must not be negative")
-    last_index, last_term = prev_index, prev_term
+
+    last_index = prev_index
+    last_term = prev_term
     entries = []
     for fields in raw_entries:
         if type(fields) is not tuple or len(fields) != 7:
@@ -690,10 +703,13 @@ def _unpack_append_entries(message_fields: WireArray, term: int) -> AppendEntrie
             and _is_integer_triple(origin)
         ):
             raise Malformed("an entry of an AppendEntries is malformed or out of order")
+
         if kind == KIND_CONFIGURATION:
             unpack_configuration(payload)
-        last_index, last_term = index, entry_term
+        last_index = index
+        last_term = entry_term
         entries.append(new_tuple(Entry, fields))
+
     return new_tuple(
         AppendEntries, (prev_index, prev_term, commit_index, time_ms, tuple(entries), boot_nonce, offer_index, attempt)
     )

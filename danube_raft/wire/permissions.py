@@ -80,10 +80,14 @@ def children_prefix(path: str | bytes) -> AnyKey:
 def shared_prefix(start: AnyKey, end: AnyKey) -> AnyKey:
     """The longest common prefix of all keys in [start, end), where start < end."""
     # The next character is not always the next byte.
-    low, high = key_bytes(start), key_bytes(end)
+    low = key_bytes(start)
+    high = key_bytes(end)
     length = 0
     while length < len(low) and low[length] == high[length]:
         length += 1
+
     # "/t/" to "/t0" is everything that begins with "/t/", because "0" follows "/".
     is_end_next_prefix = length < len(low) and len(high) == length + 1 and high[length] == low[length] + 1
-    return to_key(low[: length + is_end_next_prefix])
+    if is_end_next_prefix:
+        length += 1
+    return to_key(low[:length])

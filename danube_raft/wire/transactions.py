@@ -106,8 +106,10 @@ def reporting_validation_progress(report_progress: Callable[[], None]) -> Iterat
 
 WireCondition: TypeAlias = tuple[object, ...]
 """A condition on the wire, in either form. `parse_condition` gives access to its fields."""
-SHORT_CONDITION_LENGTH, LONG_CONDITION_LENGTH = 3, 5
-"""The number of items in the first and the second form of a condition."""
+SHORT_CONDITION_LENGTH = 3
+"""The number of items in the first form of a condition."""
+LONG_CONDITION_LENGTH = 5
+"""The number of items in the second form of a condition."""
 
 
 class Comparison(NamedTuple):
@@ -285,6 +287,7 @@ def _check_condition(arg_name: str, condition: Any) -> Any:
         raise InvalidArgument(
             f"{arg_name} must be a list of [field, key, expected] or [field, relation, key, end, expected]"
         )
+
     field, relation, key, end, expected = parse_condition(condition)
     value_validator = FIELDS.get(field) if type(field) is str else None
     if value_validator is None:
@@ -297,16 +300,23 @@ def _check_condition(arg_name: str, condition: Any) -> Any:
             f"{arg_name} has a relation other than {', '.join(RELATIONS)}, or a relation or range end that {field} "
             "does not support"
         )
+
     key_validator: arguments.Validator = arguments.check_range_bound
     if end is None:
         key_validator = arguments.check_prefix if field == EMPTY else arguments.check_key
     canonical_key = key_validator(f"a key in {arg_name}", key)
     canonical_end = None if end is None else arguments.check_range_bound(f"a range end in {arg_name}", end)
     value_validator(f"the expected {field}", expected)
+
     if canonical_key is None and canonical_end is None:
         return None
-    key, end = key if canonical_key is None else canonical_key, end if canonical_end is None else canonical_end
-    return (field, key, expected) if len(condition) == SHORT_CONDITION_LENGTH else (field, relation, key, end, expected)
+    if canonical_key is not None:
+        key = canonical_key
+    if canonical_end is not None:
+        end = canonical_end
+    if len(condition) == SHORT_CONDITION_LENGTH:
+        return field, key, expected
+    return field, relation, key, end, expected
 
 
 def check_branch(arg_name: str, value: Any) -> Any:
@@ -345,12 +355,14 @@ def _check_step(arg_name: str, step: Any, depth: int) -> Any:
         raise InvalidArgument(
             f"{arg_name} must be a list of [step, argument…]; a step is one of {', '.join((*STEPS, TXN))}"
         )
+
     step_arguments = step[1:]
     if not declaration.min_arguments <= len(step_arguments) <= declaration.max_arguments:
         raise InvalidArgument(
             f"{step_name} in {arg_name} takes {declaration.min_arguments} to {declaration.max_arguments} arguments, "
             f"got {len(step_arguments)}"
         )
+
     canonical_arguments = [
         None if value is default else validator(f"{step_argument_name} of {step_name} in {arg_name}", value)
         for (step_argument_name, validator, default), value in zip(declaration.checks, step_arguments, strict=False)
@@ -398,6 +410,7 @@ class _WriteSet:
         self.delete_ends: list[bytes] = []
         """The bounds of the deleted ranges, none of which is empty. An unbounded range has only a start."""
         self.valid_overlap_count = 0
+
         for step in map(parse_step, branch):
             if isinstance(step, PutStep):
                 self.put_keys.append(key_bytes(step.key))
@@ -435,14 +448,22 @@ class _WriteSet:
 
     def count_overlaps(self, other: "_WriteSet") -> int:
         """Count the overlapping pairs of a write of this set and a write of `other`."""
-        keys, counters, starts, ends = self.put_keys, self.counters, self.delete_starts, self.delete_ends
+        keys = self.put_keys
+        counters = self.counters
+        starts = self.delete_starts
+        ends = self.delete_ends
         for values in (keys, counters, starts, ends):
             values.sort()
-        count = len(keys) * (len(other.delete_starts) - len(other.delete_ends))
+
+        # A range that `other` deletes covers the keys below its end, except those below its start.
+        unbounded_range_count = len(other.delete_starts) - len(other.delete_ends)
+        count = len(keys) * unbounded_range_count
         for end in other.delete_ends:
             count += bisect_left(keys, end)
         for start in other.delete_starts:
             count -= bisect_left(keys, start)
+
+        # A key that `other` puts overlaps each equal key, and each deleted range that has started but not ended.
         for key in other.put_keys:
             count += bisect_right(keys, key) - bisect_left(keys, key)
             count += bisect_right(starts, key) - bisect_right(ends, key)
@@ -505,7 +526,10 @@ def _iter_permissions(txn: TxnOp | ReadTxnOp) -> Iterator[RequiredPermission]:
     """Yield what the conditions and the steps of both branches require, regardless of which branch is executed."""
     yield from _iter_condition_permissions(txn.compare)
     for step in walk_steps(txn.then, txn.else_):
-        yield from _iter_condition_permissions(step.compare) if isinstance(step, TxnOp) else step.required_permissions()
+        if isinstance(step, TxnOp):
+            yield from _iter_condition_permissions(step.compare)
+        else:
+            yield from step.required_permissions()
 
 
 def _iter_condition_permissions(conditions: Sequence[WireCondition]) -> Iterator[RequiredPermission]:

@@ -6,7 +6,10 @@ import ssl
 
 from danube_raft.config.tls import x509
 
-NOT_YET_VALID_CODE, EXPIRED_CODE, _SELF_SIGNED, _INVALID_PURPOSE = 9, 10, 18, 26
+NOT_YET_VALID_CODE = 9
+EXPIRED_CODE = 10
+_SELF_SIGNED = 18
+_INVALID_PURPOSE = 26
 UNKNOWN_ISSUER_CODES = (2, 7, _SELF_SIGNED, 19, 20, 21)
 """OpenSSL's X509_V_ERR_… codes for a chain that leads to no trusted CA."""
 
@@ -51,9 +54,12 @@ def describe_rejected_chain(
     is_client: bool,
 ) -> str:
     """Return the cause, the subject and the remedy. `is_client` is the role of the certificate's owner."""
-    cause, code = error.verify_message.rstrip("."), error.verify_code
-    if not (chain := x509.parse_certificates(presented_chain)):
+    cause = error.verify_message.rstrip(".")
+    code = error.verify_code
+    chain = x509.parse_certificates(presented_chain)
+    if not chain:
         return cause
+
     leaf = chain[0]
     if code == _INVALID_PURPOSE and not leaf.allows_signatures:
         remedy = "its keyUsage lacks digitalSignature, so reissue it with that usage"

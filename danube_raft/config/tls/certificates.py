@@ -31,10 +31,13 @@ def server_context(config: Config) -> TlsContext:
 def describe_client_rejection(config: Config, chain: list[Any], revoked_serials: frozenset[int]) -> str:
     """Return why a client whose decoded chain OpenSSL has verified is rejected; empty if it is not."""
     allowed_hosts = split_names(config.etcd_allowed_hostnames)
-    if serials := [link["serialNumber"] for link in chain if int(link["serialNumber"], 16) in revoked_serials]:
-        cause, remedy = f"the serial number {serials[0]} is revoked in etcd_client_crl_file", "issue a new certificate"
+    serials = [link["serialNumber"] for link in chain if int(link["serialNumber"], 16) in revoked_serials]
+    if serials:
+        cause = f"the serial number {serials[0]} is revoked in etcd_client_crl_file"
+        remedy = "issue a new certificate"
     elif allowed_hosts and not any(is_valid_for_host(*list_hosts(chain[0]), host) for host in allowed_hosts):
-        cause, remedy = "it is valid for none of etcd_allowed_hostnames", "reissue it for one of them"
+        cause = "it is valid for none of etcd_allowed_hostnames"
+        remedy = "reissue it for one of them"
     else:
         return ""
     return f"{cause} (common name {read_common_name(chain[0])!r}); {remedy}"

@@ -26,7 +26,9 @@ ANONYMOUS_CIPHERS = "AECDH-AES256-SHA:@SECLEVEL=0"
 """An ephemeral key exchange without certificates, which only TLS 1.2 has."""
 MAX_RECORD_BYTES = 16_384
 
-_HANDSHAKE_RECORD, _SERVER_HELLO_MESSAGE, _CERTIFICATE_MESSAGE = 22, 2, 11
+_HANDSHAKE_RECORD = 22
+_SERVER_HELLO_MESSAGE = 2
+_CERTIFICATE_MESSAGE = 11
 _SERVER_HELLO = b"\x03\x03" + bytes(33) + bytes.fromhex("c02f 00 0005 ff01000100")
 """TLS 1.2, no session ID, ECDHE-RSA-AES128-GCM-SHA256, no compression, and secure renegotiation (RFC 5746)."""
 _OP_NO_RX_CERTIFICATE_COMPRESSION = 1 << 34 if ssl.OPENSSL_VERSION_INFO >= (3, 2) else 0
@@ -71,7 +73,8 @@ class TlsContext(ssl.SSLContext):
 
     def load_certificate(self, config: Config, prefix: str) -> None:
         """Load the files in the settings PREFIX_cert_file and PREFIX_key_file. Raises ConfigInvalid."""
-        certificate, key = getattr(config, f"{prefix}_cert_file"), getattr(config, f"{prefix}_key_file")
+        certificate = getattr(config, f"{prefix}_cert_file")
+        key = getattr(config, f"{prefix}_key_file")
         try:
             # Without a password, OpenSSL would prompt for one.
             self.load_cert_chain(certificate, key or None, password="")
@@ -83,7 +86,8 @@ class TlsContext(ssl.SSLContext):
 
     def require_certificate(self, config: Config, ca_setting: str) -> None:
         """Verify the other end with the CAs in that setting, or else with the system's. Raises ConfigInvalid."""
-        self.ca_setting, path = ca_setting, getattr(config, ca_setting)
+        path = getattr(config, ca_setting)
+        self.ca_setting = ca_setting
         self.verify_mode = ssl.CERT_REQUIRED
         # As in etcd, every certificate in the file is a trust anchor, even an intermediate CA.
         self.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -91,15 +95,18 @@ class TlsContext(ssl.SSLContext):
         if not path:
             self.set_default_verify_paths()
             return
+
         try:
             pem = Path(path).read_bytes()
             self.cas = x509.parse_certificates(x509.split_pem(pem))
             # OpenSSL's own format can distrust a CA, so it must load such a file itself.
-            if len(self.cas) == pem.count(b"CERTIFICATE-----") / 2 and b"BEGIN TRUSTED" not in pem:
+            is_fully_parsed = len(self.cas) == pem.count(b"CERTIFICATE-----") / 2
+            if is_fully_parsed and b"BEGIN TRUSTED" not in pem:
                 self.held_back_cas = _find_cas_with_shared_subject(self.cas)
             if not self.held_back_cas:
                 self.load_verify_locations(path)
                 return
+
             for ca in self.cas:
                 context = ssl.SSLContext(self.protocol) if ca in self.held_back_cas else self
                 context.load_verify_locations(cadata=ca.der)
@@ -114,9 +121,11 @@ class TlsContext(ssl.SSLContext):
             return
         names = {name for link in x509.parse_certificates(chain) for name in (link.subject, link.issuer)}
         candidates = [ca for ca in self.held_back_cas if ca.subject in names] or self.held_back_cas
+
         issuers = []
         for ca in sorted(candidates, key=lambda ca: ca.der not in chain):
-            if not (error_code := self._try_ca(ca, chain)):
+            error_code = self._try_ca(ca, chain)
+            if not error_code:
                 issuers = [ca]
                 break
             if error_code not in UNKNOWN_ISSUER_CODES:
@@ -127,7 +136,8 @@ class TlsContext(ssl.SSLContext):
         """Return OpenSSL's error code for `chain` with only this CA, or 0."""
         context = ssl.SSLContext(self.protocol)
         context.check_hostname = False
-        context.verify_mode, context.verify_flags = ssl.CERT_REQUIRED, self.verify_flags
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.verify_flags = self.verify_flags
         context.load_verify_locations(cadata=ca.der)
         try:
             context.set_ciphers(f"ECDHE:{ANONYMOUS_CIPHERS}")
@@ -162,16 +172,20 @@ def present_chain(context: ssl.SSLContext, chain: tuple[bytes, ...]) -> ssl.SSLO
     In TLS 1.2, the chain is sent in plaintext, and is verified before the other end has to prove that it has the key.
     """
     is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
-    context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_2
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
+
     incoming = ssl.MemoryBIO()
     if is_server:
         with suppress(ssl.SSLWantReadError):
             create_lenient_client().wrap_bio(ssl.MemoryBIO(), incoming).do_handshake()
     messages = b"" if is_server else bytes([_SERVER_HELLO_MESSAGE]) + _prefix_length(_SERVER_HELLO)
-    messages += bytes([_CERTIFICATE_MESSAGE]) + _prefix_length(_prefix_length(b"".join(map(_prefix_length, chain))))
+    certificate_list = _prefix_length(b"".join(map(_prefix_length, chain)))
+    messages += bytes([_CERTIFICATE_MESSAGE]) + _prefix_length(certificate_list)
     for offset in range(0, len(messages), MAX_RECORD_BYTES):
         fragment = messages[offset : offset + MAX_RECORD_BYTES]
         incoming.write(bytes([_HANDSHAKE_RECORD, 3, 3]) + _prefix_length(fragment, 2))
+
     session = context.wrap_bio(incoming, ssl.MemoryBIO(), is_server)
     with suppress(ssl.SSLWantReadError):
         session.do_handshake()
@@ -181,7 +195,8 @@ def present_chain(context: ssl.SSLContext, chain: tuple[bytes, ...]) -> ssl.SSLO
 def create_lenient_client() -> ssl.SSLContext:
     """Return a client context that accepts every server. It is for handshakes in memory only."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     context.set_ciphers("ALL:@SECLEVEL=0")
     return context
 
@@ -192,10 +207,15 @@ def _prefix_length(data: bytes, length_bytes: int = 3) -> bytes:
 
 def _split_certificate_message(message: bytes, is_tls_1_3: bool) -> tuple[bytes, ...]:
     """Return the certificates (RFC 8446, section 4.4.2). OpenSSL rejects a malformed message afterwards."""
-    chain, offset = [], 8 + int.from_bytes(message[4:5]) if is_tls_1_3 else 7
+    offset = 4  # the message's type and length
+    if is_tls_1_3:
+        offset += 1 + int.from_bytes(message[4:5])  # the request context
+    offset += 3  # the length of the list
+
+    chain = []
     while size := int.from_bytes(message[offset : offset + 3]):
         offset += 3 + size
         chain.append(message[offset - size : offset])
         if is_tls_1_3:
-            offset += 2 + int.from_bytes(message[offset : offset + 2])
+            offset += 2 + int.from_bytes(message[offset : offset + 2])  # the certificate's extensions
     return tuple(chain)

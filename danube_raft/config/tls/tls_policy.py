@@ -46,6 +46,7 @@ def restrict_context(context: ssl.SSLContext, config: Config) -> None:
     maximum = _parse_version("tls_max_version", config.tls_max_version or "TLS1.3")
     if minimum > maximum:
         raise ConfigInvalid(f"tls_min_version = {config.tls_min_version!r} is above tls_max_version")
+
     suites = [suite.strip() for suite in config.tls_cipher_suites.split(",")] if config.tls_cipher_suites else []
     for suite in suites:
         if suite not in (*_OPENSSL_NAME_BY_SUITE, *_TLS_1_3_SUITES, *_BROKEN_SUITES):
@@ -57,6 +58,7 @@ def restrict_context(context: ssl.SSLContext, config: Config) -> None:
         if maximum < ssl.TLSVersion.TLSv1_3:
             raise ConfigInvalid("tls_cipher_suites lists no usable suite of TLS 1.2, which is tls_max_version")
         minimum = ssl.TLSVersion.TLSv1_3
+
     context.minimum_version = minimum
     if config.tls_max_version:
         context.maximum_version = maximum

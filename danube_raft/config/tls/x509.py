@@ -12,14 +12,19 @@ from typing import Any, NamedTuple
 
 from danube_raft.config.addresses import normalize_host
 
-_INTEGER_TAG, _SEQUENCE_TAG, _TIME_TAGS = 0x02, 0x30, (0x17, 0x18)
+_INTEGER_TAG = 0x02
+_SEQUENCE_TAG = 0x30
+_TIME_TAGS = (0x17, 0x18)
 _PEM_CRL_PATTERN = re.compile(rb"-----BEGIN X509 CRL-----(.*?)-----END X509 CRL-----", re.DOTALL)
 _PEM_CERTIFICATE_PATTERN = re.compile(
     rb"^(?:\xef\xbb\xbf)?-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END", re.DOTALL | re.MULTILINE
 )
-_DER_VERSION_TAG, _UTC_TIME_TAG = 0xA0, 0x17
+_DER_VERSION_TAG = 0xA0
+_UTC_TIME_TAG = 0x17
 _EXTENSIONS_TAG = 0xA3
-_KEY_USAGE_OID, _AUTHORITY_KEY_ID_OID, _EXTENDED_KEY_USAGE_OID = map(bytes.fromhex, ("551d0f", "551d23", "551d25"))
+_KEY_USAGE_OID = bytes.fromhex("551d0f")
+_AUTHORITY_KEY_ID_OID = bytes.fromhex("551d23")
+_EXTENDED_KEY_USAGE_OID = bytes.fromhex("551d25")
 _RSA_OID = bytes.fromhex("2a864886f70d010101")
 _LABEL_BY_OID = {b"U\x04\x03": "CN", b"U\x04\x06": "C", b"U\x04\x0a": "O", b"U\x04\x0b": "OU"}
 _CLIENT_AUTHENTICATION_OID = bytes.fromhex("2b06010505070302")
@@ -35,13 +40,17 @@ class DerElement(NamedTuple):
 
 def split_der(der: bytes) -> list[DerElement]:
     """Split bytes into consecutive DER values. Raises ValueError."""
-    elements, offset = [], 0
+    elements = []
+    offset = 0
     while offset < len(der):
         tag, content_bytes = der[offset : offset + 2]
         offset += 2
         if content_bytes & 0x80:
-            length_offset, offset = offset, offset + (content_bytes & 0x7F)
-            content_bytes = int.from_bytes(der[length_offset:offset])
+            # In the long form, the low bits are the size of the length, which follows.
+            length_bytes = content_bytes & 0x7F
+            content_bytes = int.from_bytes(der[offset : offset + length_bytes])
+            offset += length_bytes
+
         if offset + content_bytes > len(der):
             raise ValueError("a DER value is truncated")
         elements.append(DerElement(tag, der[offset : offset + content_bytes]))
@@ -75,7 +84,9 @@ class Certificate(NamedTuple):
         with contextlib.suppress(ValueError, IndexError):
             algorithm, key = split_der(self.public_key)
             if _RSA_OID in algorithm.content:
-                return int.from_bytes(split_der(split_der(key.content[1:])[0].content)[0].content).bit_length()
+                rsa_key = split_der(key.content[1:])[0]
+                modulus = split_der(rsa_key.content)[0]
+                return int.from_bytes(modulus.content).bit_length()
         return 0
 
 
@@ -102,9 +113,12 @@ def _parse_certificate(der: bytes) -> Certificate:
     tbs_certificate, *_ = split_der(split_der(der)[0].content)
     fields = [field for field in split_der(tbs_certificate.content) if field.tag != _DER_VERSION_TAG]
     _serial, _algorithm, issuer, validity, subject, public_key, *_ = (field.content for field in fields)
+
     extension_by_oid = {}
     for tag, content in fields:
-        for extension in split_der(split_der(content)[0].content) if tag == _EXTENSIONS_TAG else ():
+        if tag != _EXTENSIONS_TAG:
+            continue
+        for extension in split_der(split_der(content)[0].content):
             oid, *_, value = split_der(extension.content)
             extension_by_oid[oid.content] = value.content
     return Certificate(der, issuer, validity, subject, public_key, extension_by_oid)
@@ -149,7 +163,9 @@ def list_hosts(certificate: Any) -> tuple[list[str], list[str]]:
 def read_common_name(certificate: Any, *, prefers_last: bool = True) -> str:
     """Return the common name of a certificate that `ssl` has decoded. Of several names, etcd uses the last."""
     names: list[str] = [value for rdn in certificate["subject"] for name, value in rdn if name == "commonName"]
-    return names[-1 if prefers_last else 0] if names else ""
+    if not names:
+        return ""
+    return names[-1] if prefers_last else names[0]
 
 
 def parse_revoked_serials(data: bytes) -> frozenset[int]:

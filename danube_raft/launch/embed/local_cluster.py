@@ -60,6 +60,7 @@ def load_or_create_plan(directory: Path, nodes: int | None, base_port: int | Non
         stored_or_default_plan = default
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise errors.ConfigInvalid(f"{path} cannot be read: {error}") from None
+
     plan = ClusterPlan(nodes or stored_or_default_plan.nodes, base_port or stored_or_default_plan.base_port)
     port_count = PORTS_PER_NODE * plan.nodes
     if plan.base_port + port_count > 65_536:
@@ -71,6 +72,7 @@ def load_or_create_plan(directory: Path, nodes: int | None, base_port: int | Non
             f"{directory} contains a cluster that was created with --nodes {stored_or_default_plan.nodes} --base-port "
             f"{stored_or_default_plan.base_port}: omit these options, or choose another directory"
         )
+
     try:
         directory.mkdir(parents=True, exist_ok=True)
         temporary_path = path.with_suffix(".tmp")
@@ -98,6 +100,7 @@ class LocalNode:
         self.number = number
         self.log_path = directory / f"node{number}.log"
         self.config_path = directory / f"node{number}.yaml"
+
         raft_addresses = [f"{HOST}:{plan.base_port + plan.nodes + index}" for index in range(plan.nodes)]
         self.settings = {
             "data_dir": str(directory / f"node{number}"),
@@ -106,10 +109,12 @@ class LocalNode:
             "health_listen": f"{HOST}:{plan.base_port + 2 * plan.nodes + number - 1}",
             # A single node without seeds is a cluster of its own.
             "seed_nodes": raft_addresses if plan.nodes > 1 else [],
-            **({"etcd_listen": f"{HOST}:{plan.base_port + 3 * plan.nodes + number - 1}"} if etcd else {}),
-            **(settings or {}),
         }
-        self.config: Config = load(None, {**self.settings, "cluster_key_file": cluster_key_file})
+        if etcd:
+            self.settings["etcd_listen"] = f"{HOST}:{plan.base_port + 3 * plan.nodes + number - 1}"
+        self.settings.update(settings or {})
+
+        self.config: Config = load(flags={**self.settings, "cluster_key_file": cluster_key_file})
         if self.config.cluster_key_file:
             self.settings["cluster_key_file"] = str(Path(self.config.cluster_key_file).absolute())
         self._supervisor: SupervisorProcess | None = None

@@ -54,7 +54,8 @@ class LogQueue:
         if self._records.qsize() < MAX_QUEUE_RECORDS:
             # The arguments may change before the record is delivered. The handlers report an invalid format.
             with suppress(TypeError, ValueError):
-                record.msg, record.args = record.getMessage(), None
+                record.msg = record.getMessage()
+                record.args = None
             self._records.put(record)
             return
         with self._drops_lock:
@@ -72,6 +73,7 @@ class LogQueue:
         reported_count = 0
         while (record := self._records.get()) is not None:
             logging.getLogger(record.name).handle(record)
-            if (drop_count := self.drops["log_lines_dropped"]) > reported_count and self._records.qsize() <= 1:
+            drop_count = self.drops["log_lines_dropped"]
+            if drop_count > reported_count and self._records.qsize() <= 1:
                 log.warning("dropped %d log lines because a log handler was too slow", drop_count - reported_count)
                 reported_count = drop_count

@@ -49,6 +49,7 @@ class Node:
             if threads and getattr(self.config, name):
                 problems.add(f"{name} requires a separate process: remove threads=True")
         problems.raise_if_any()
+
         self._threaded_node: ThreadedNode | None = None
         if threads:
             # Imported lazily, because it requires Linux and clients import this module on every platform.
@@ -101,7 +102,8 @@ class Node:
         select the access key, as in `MetadataStore`.
         """
         if not self.config.has_cluster_key:
-            key, key_file = None, ""
+            key = None
+            key_file = ""
         return LeadershipHandle(self.endpoint, key=key, key_file=key_file)
 
     def stop(self) -> None:
@@ -109,7 +111,8 @@ class Node:
         if self._threaded_node is not None:
             self._threaded_node.stop()
             return
-        supervisor, self._supervisor = self._supervisor, None
+        supervisor = self._supervisor
+        self._supervisor = None
         if supervisor is not None:
             supervisor.stop()
             supervisor.wait()

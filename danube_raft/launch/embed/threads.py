@@ -67,13 +67,20 @@ class ThreadedNode:
             raise Fatal(
                 "cannot run a node in threads, because gevent has patched threading or select: remove threads=True"
             )
+
         self._record_progress()
         self._supervisor_thread = threading.Thread(target=self._run, name="danube-raft-supervisor", daemon=True)
         self._supervisor_thread.start()
-        while not self._startup_finished.wait(remaining_s := self._last_progress_at + timeout_s - time.monotonic()):
+
+        # Progress during a wait postpones the deadline, so the time is computed anew for each wait.
+        while True:
+            remaining_s = self._last_progress_at + timeout_s - time.monotonic()
+            if self._startup_finished.wait(remaining_s):
+                break
             if remaining_s <= 0:
                 self.stop()
                 raise Timeout(f"the node did not become ready within {timeout_s} s")
+
         if self._errors:
             self.stop()
             error = self._errors[0]
@@ -94,6 +101,7 @@ class ThreadedNode:
     def _run(self) -> None:
         log_queue = LogQueue()
         log_queue.attach_thread()
+
         try:
             check_libzmq()
             cluster_keys = read_cluster_keys(self._config)
@@ -101,7 +109,13 @@ class ThreadedNode:
             with (
                 locked_data_dir(self._config, inheritable=False) as data_dir,
                 provide_cluster_keys(
-                    self._config, data_dir, stop_descriptors, (), 0, cluster_keys, lambda: self._key_recipients
+                    self._config,
+                    data_dir,
+                    stop_descriptors,
+                    member_urls=(),
+                    optional_node_count=0,
+                    known_keys=cluster_keys,
+                    list_recipients=lambda: self._key_recipients,
                 ) as keys,
             ):
                 if keys is not None and ensure_cluster(self._config, data_dir, stop_descriptors, cluster_keys=keys):
@@ -117,17 +131,22 @@ class ThreadedNode:
             self._startup_finished.set()
 
     def _serve(self, boot: Boot, log_queue: LogQueue) -> None:
-        context, identity = open_context(), boot.identity
+        context = open_context()
+        identity = boot.identity
         edge_address = inproc_address(f"node-{identity.node_id}")
         edges = {
-            name: LocalEdge(context, edge_address(SUPERVISOR, name), True, identity.boot_epoch) for name in PROCESSES
+            name: LocalEdge(context, edge_address(SUPERVISOR, name), bind=True, boot_epoch=identity.boot_epoch)
+            for name in PROCESSES
         }
+
         for name in PROCESSES:
             arguments = (name, boot, context, log_queue)
             thread = threading.Thread(target=self._run_handler, args=arguments, name=f"danube-raft-{name}", daemon=True)
             thread.start()
             self._threads.append(thread)
+
         self._monitor(edges, log_queue)
+
         for name, thread in zip(reversed(PROCESSES), reversed(self._threads), strict=True):
             # A thread that has exited cannot receive the message, but the others must still be stopped.
             with contextlib.suppress(Fatal):
@@ -143,7 +162,9 @@ class ThreadedNode:
         poller.register(self._stop_signal_read_socket.fileno(), zmq.POLLIN)
         for edge in edges.values():
             poller.register(edge.socket, zmq.POLLIN)
-        unready_processes, applied_index = set(PROCESSES), 0
+
+        unready_processes = set(PROCESSES)
+        applied_index = 0
         sent_drops = log_queue.drops
         while all(thread.is_alive() for thread in self._threads):
             events = dict(poller.poll(self._config.progress_ms))
@@ -158,6 +179,7 @@ class ThreadedNode:
                         if status.get("applied_index", 0) > applied_index:
                             applied_index = status["applied_index"]
                             self._record_progress()
+
             if not unready_processes:
                 self._startup_finished.set()
                 if sent_drops != log_queue.drops:
@@ -165,6 +187,7 @@ class ThreadedNode:
                     # If the thread has exited, the loop ends.
                     with contextlib.suppress(Fatal):
                         edges[KV].send([SupervisorReport(cast("SupervisorDiagnostics", sent_drops))])
+
             if self._stop_signal_read_socket.fileno() in events:
                 return
 
@@ -173,10 +196,18 @@ class ThreadedNode:
         endpoints: dict[str, Endpoint] = {}
         edge_address = inproc_address(f"node-{boot.identity.node_id}")
         port_context = SignalSafeContext()
+
         try:
             with _HANDLER_BUILD_LOCK:
                 handler = build_handler(
-                    name, boot, context, port_context, edge_address, endpoints, False, on_progress=self._record_progress
+                    name,
+                    boot,
+                    context,
+                    port_context,
+                    edge_address,
+                    endpoints,
+                    runs_in_own_process=False,
+                    on_progress=self._record_progress,
                 )
             # Building the handler has imported more modules with loggers.
             log_queue.attach_thread()
