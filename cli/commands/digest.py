@@ -71,7 +71,7 @@ def collect_reports(store: MetadataStore, members: Members, deadline: float) -> 
     Every node collects the reports of all nodes but loses them on restart, and a diverged node restarts. The command
     therefore queries any node and accumulates the reports itself.
     """
-    from danube_raft.client.core.call import RETRYABLE_ERRORS
+    from danube_raft.client.core.retry_policy import RETRYABLE_ERRORS
     from danube_raft.kv.digests import Report
 
     with ProgressBar("hashing the states", len(members), "nodes") as progress:

@@ -22,8 +22,8 @@ from typing import Any, Self
 
 from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.aio.subscriber import Subscriber
-from danube_raft.client.core.call import RETRYABLE_ERRORS
 from danube_raft.client.core.callback_gate import CallbackGate
+from danube_raft.client.core.retry_policy import RETRYABLE_ERRORS
 from danube_raft.client.state import Listener, State
 from danube_raft.errors import (
     ClusterIdMismatch,

@@ -25,13 +25,14 @@ from danube_raft.client.aio.channel import AsyncChannel, resolve_future, sleep_m
 from danube_raft.client.aio.permits import AsyncPermits
 from danube_raft.client.aio.subscriber import Subscriber, finish_calls
 from danube_raft.client.aio.window import LIGHT_LOAD, Window
-from danube_raft.client.core.call import RENEWAL_OPS, SERIAL_WINDOW_FULL_MESSAGE, Call
+from danube_raft.client.core.call import SERIAL_WINDOW_FULL_MESSAGE, Call
 from danube_raft.client.core.callback import get_callback_timer
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import ForkGuard, Link, now_ms
 from danube_raft.client.core.multiplexer import PendingCall
 from danube_raft.client.core.operation import estimate_size
+from danube_raft.client.core.operation_traits import RENEWAL_OPS
 from danube_raft.client.core.pipeline import Pipeline
 from danube_raft.client.core.session import ClientSession
 from danube_raft.errors import NoConnection, Overloaded, Rejected

@@ -27,8 +27,9 @@ from danube_raft.client.aio.reader import AsyncInputReader
 from danube_raft.client.aio.requests import AsyncStoreBase, Consistency
 from danube_raft.client.core import comparison, operation, pipeline
 from danube_raft.client.core.backlog import BulkBacklog, IncompleteReporter
-from danube_raft.client.core.call import RETRYABLE_ERRORS, Call, uncertain_member_change_error
+from danube_raft.client.core.call import Call
 from danube_raft.client.core.comparison import RequestSequence
+from danube_raft.client.core.final_errors import uncertain_member_change_error
 from danube_raft.client.core.link import ITEMS_PER_YIELD, now_ms
 from danube_raft.client.core.operation import (
     NodeDigest,
@@ -42,6 +43,7 @@ from danube_raft.client.core.operation import (
 )
 from danube_raft.client.core.pipeline import Job, Pipeline
 from danube_raft.client.core.prefix_ranking import PrefixRanking
+from danube_raft.client.core.retry_policy import RETRYABLE_ERRORS
 from danube_raft.client.record import (
     AuditRecord,
     Event,

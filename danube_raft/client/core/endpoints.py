@@ -243,7 +243,8 @@ class Endpoints:
         self.has_responded = True
         if self.pacing.failed_at_by_index or self.pacing.outage:
             self.pacing.end_outage()
-        self._retry_state_by_index.pop(index, None)
+        if self._retry_state_by_index:
+            self._retry_state_by_index.pop(index, None)
 
 
 def _is_address(address: str) -> bool:

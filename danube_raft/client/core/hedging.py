@@ -15,6 +15,7 @@ Threads share this state without a lock. A lost update costs or saves one hedge,
 from __future__ import annotations
 
 import math
+from enum import StrEnum, auto
 
 from danube_raft.wire.client import LINEARIZABLE
 from danube_raft.wire.codec import WireArray
@@ -45,12 +46,15 @@ RESPONSES_PER_HEDGE = 200
 BUDGET_INTERVAL_MS = 10_000
 """The budget also grows with time, for clients that send few requests."""
 
-_WRITES = (
-    "put", "put_with_ttl", "delete", "compare_and_swap", "allocate_id", "advance_counter", "txn",
-    "lease_grant", "lease_keep_alive", "lease_time_to_live",
-)  # fmt: skip
-_SCANS = ("range", "get_children", "get_bulk", "read_txn")
-# Operations that block, describe one node or do unbounded work are not hedged.
+
+class LatencyKind(StrEnum):
+    """The name of a `LatencyClass`. `operation_traits.py` has the kind of each operation."""
+
+    WRITE = auto()
+    KEY_READ = auto()
+    """A read of one key. A linearizable one counts as a quorum read."""
+    QUORUM_READ = auto()
+    SCAN = auto()
 
 
 class LatencyClass:
@@ -82,23 +86,24 @@ class Hedging:
 
     def __init__(self) -> None:
         self.hedge_count = 0
-        writes, local_reads, self._quorum_reads = (LatencyClass(DELAY_MIN_MS) for _ in range(3))
-        scans = LatencyClass(SCAN_DELAY_MIN_MS)
-        self._classes = (writes, local_reads, self._quorum_reads, scans)
-        self._class_by_op = {
-            "get": local_reads,
-            "members": self._quorum_reads,
-            "lease_confirm": self._quorum_reads,
-            **dict.fromkeys(_WRITES, writes),
-            **dict.fromkeys(_SCANS, scans),
+        self._key_reads = LatencyClass(DELAY_MIN_MS)
+        self._quorum_reads = LatencyClass(DELAY_MIN_MS)
+        self._class_by_kind = {
+            LatencyKind.WRITE: LatencyClass(DELAY_MIN_MS),
+            LatencyKind.KEY_READ: self._key_reads,
+            LatencyKind.QUORUM_READ: self._quorum_reads,
+            LatencyKind.SCAN: LatencyClass(SCAN_DELAY_MIN_MS),
         }
         self._last_hedge_at = -math.inf
         self._budget_after_hedge = 0.0
         self._responses_since_hedge = COMPARISON_INTERVAL_RESPONSES
 
-    def classify(self, op: str, consistency: str | None) -> LatencyClass | None:
-        """Return the class of a request, or None if it is never hedged."""
-        return self._quorum_reads if consistency == LINEARIZABLE and op == "get" else self._class_by_op.get(op)
+    def classify(self, kind: LatencyKind, consistency: str | None) -> LatencyClass:
+        """Return the class of a request."""
+        latency_class = self._class_by_kind[kind]
+        if latency_class is self._key_reads and consistency == LINEARIZABLE:
+            return self._quorum_reads
+        return latency_class
 
     def select_delay_ms(self, latency_class: LatencyClass, now: float) -> float:
         """Return the hedge delay of a request that is sent now."""
@@ -127,7 +132,7 @@ class Hedging:
             return False
         self._budget_after_hedge, self._last_hedge_at, self._responses_since_hedge = budget, now, 0
         self.hedge_count += 1
-        for latency_class in self._classes:
+        for latency_class in self._class_by_kind.values():
             latency_class.hold_delay(now)
         return True
 

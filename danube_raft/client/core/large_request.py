@@ -8,6 +8,8 @@ cached, because the query costs little compared with the request. Releases that 
 from __future__ import annotations
 
 from danube_raft.errors import DanubeRaftError, RequestTooLarge, TooManyOperations
+from danube_raft.wire.client import pack_operation
+from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_STEPS
 from danube_raft.wire.status import NodeStatus
 
@@ -25,6 +27,15 @@ class LargeRequest:
         """The request IDs of the attempts that only query a node's limits."""
         self.admitting_endpoint_index: int | None = None
         """The endpoint that has just reported limits within which the request fits."""
+
+    def select_body(self, request_body: bytes, request_id: int, endpoint_index: int) -> bytes:
+        """Return what an attempt sends: the request if its node has just admitted it, and otherwise a query."""
+        is_admitted = endpoint_index == self.admitting_endpoint_index
+        self.admitting_endpoint_index = None
+        if is_admitted:
+            return request_body
+        self.query_ids.append(request_id)
+        return pack_operation(StatusOp(), request_id)
 
     def find_exceeded_limit(self, status: NodeStatus) -> DanubeRaftError | None:
         """Return the error with which the node that has this status would reject the request, if any."""

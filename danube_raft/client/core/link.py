@@ -97,7 +97,7 @@ def now_ms() -> float:
 
 def poll_timeout_ms(remaining_ms: float) -> int:
     """A timeout for a poller: never negative, and rounded up so that the poll never ends early."""
-    return max(0, math.ceil(remaining_ms))
+    return math.ceil(remaining_ms) if remaining_ms > 0 else 0
 
 
 FORKED_MESSAGE = "the store was used before a fork: create a new store in the child, or do not use it in the parent"

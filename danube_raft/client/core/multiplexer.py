@@ -7,6 +7,12 @@ about retries and deadlines, and `write_order.py` keeps a write from overtaking 
 The owner opens the links and waits for them: the asynchronous store in its event loop (`aio/channel.py`), the
 synchronous store with a poller (`sync/channel.py`). The owner calls `flush` and `receive` before `expire`, so that a
 pause of the process is not mistaken for an unresponsive node.
+
+Every event ends in `_advance_call`, which asks the call what to do next. Between events, a call is in one state:
+
+    queued     its attempt is in `queues`, until `flush` sends it or its connect deadline passes
+    waiting    for a reply or for the end of a backoff, until its timer is due; a hedge may be in `queues`
+    parked     its connection was lost, and it has no timer until `resume` reports why
 """
 
 from __future__ import annotations
@@ -15,11 +21,13 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from heapq import heappop, heappush
+from typing import TypeAlias
 
-from danube_raft.client.core.call import BUSY_ERRORS, TIMEOUT_MS, Attempt, Call
+from danube_raft.client.core.call import TIMEOUT_MS, Attempt, Call
 from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure
 from danube_raft.client.core.link import BYPASS_LINK_PREFIX, Link, now_ms
 from danube_raft.client.core.retry_budget import REQUEST_OVERHEAD_BYTES
+from danube_raft.client.core.retry_policy import BUSY_ERRORS
 from danube_raft.client.core.write_order import WriteOrder
 from danube_raft.errors import DanubeRaftError, Overloaded, Rejected
 from danube_raft.wire import codec
@@ -31,11 +39,15 @@ MAX_FRAME_REQUESTS = 1_000
 MAX_FRAMES_PER_RECEIVE = 64
 """Maximum number of frames per `receive`, so that other work is not starved."""
 
-MAX_LIGHT_CALLS, MAX_LIGHT_WRITE_BYTES = 16, 64 << 10
-"""With more in flight, or after two timeouts, lease renewals get a connection of their own."""
+MAX_LIGHT_CALLS = 16
+MAX_LIGHT_WRITE_BYTES = 64 << 10
+"""More calls or bytes in flight are a *backlog*, which lease renewals pass on a connection of their own."""
 MAX_UNCOVERED_BYTES = 8 << 10
 """Writes of this total size may follow a hedge even in debt, or one large response would pin them to a slow node."""
 _BUSY_STATUSES = [error.code for error in BUSY_ERRORS]
+
+Requests: TypeAlias = "dict[PendingCall, bytes]"
+"""The encoded attempt or hedge of each call, in sending order."""
 
 
 class PendingCall:
@@ -71,9 +83,9 @@ class PendingCall:
         """The request ids of all attempts."""
         self.endpoint = ""
         """The name of the last attempt's link."""
-        self.queue: dict[PendingCall, bytes] | None = None
+        self.queue: Requests | None = None
         """The queue in which that attempt waits to be sent."""
-        self.hedge_queue: dict[PendingCall, bytes] | None = None
+        self.hedge_queue: Requests | None = None
         """The queue in which the hedge waits to be sent. A call is in at most one queue."""
         self.failed_links: tuple[str, ...] = ()
         """The second connections that have failed. The renewal's next attempt at such a node uses the first."""
@@ -97,59 +109,223 @@ class Multiplexer:
         """By number, in starting order. The simulator needs a deterministic order."""
         self._prompt_calls: dict[int, Call] = {}
         """Likewise, but without the calls that wait for a lock, of which thousands can stay in flight."""
-        self.queues: dict[str, dict[PendingCall, bytes]] = {}
-        """By endpoint: the requests that wait to be sent."""
-        self._ensure_link = ensure_link
         self._calls_by_request_id: dict[int, PendingCall] = {}
+        self._last_call_id = 0
         self._timer_heap: list[tuple[float, int]] = []
         """A heap of (time, call ID). Obsolete entries stay until they reach the top."""
-        self._last_call_id = 0
+
+        self.queues: dict[str, Requests] = {}
+        """By link name: the requests that wait to be sent."""
+        self._unsent_canary_by_link: dict[str, tuple[Call, bytes]] = {}
+        self._ensure_link = ensure_link
+        self._min_link_active_at = -math.inf
+        """Like `Attempt.min_active_at`, but for all calls."""
+
         self._write_order: WriteOrder[PendingCall] = WriteOrder()
         self._is_write_stuck = False
         """Whether a write has missed its deadline at a node that completes none, since the last write started."""
-        self._min_link_active_at = -math.inf
-        self._unsent_canary_by_link: dict[str, tuple[Call, bytes]] = {}
+
+    # ---------------------------------------------------------------- the start and the end of a call
 
     def start(self, pending: PendingCall, now: float) -> None:
         """Queue the first attempt of a call."""
-        pending.call_id = self._last_call_id = self._last_call_id + 1
+        call = pending.call
+        self._last_call_id += 1
+        pending.call_id = self._last_call_id
         self.pending_calls[pending.call_id] = pending
-        call, write_order = pending.call, self._write_order
         if not call.is_lock:
             self._prompt_calls[pending.call_id] = call
-        if call.is_write and (previous := write_order.newest) is not None and previous.call.endpoint != call.endpoint:
-            # Overlapping writes would otherwise stay forever at a node that completes canaries but no writes.
-            may_borrow = self._is_write_stuck and call.retry_budget.read_balance(now) > 0
-            call.follow_write(previous.call.endpoint, may_borrow or self._is_movable(pending, now), now)
+
+        previous_write = self._write_order.newest if call.is_write else None
+        if previous_write is not None and previous_write.call.endpoint != call.endpoint:
+            self._follow_previous_write(pending, previous_write, now)
         self._advance_call(pending, now)
+
         if call.is_write and pending.error is None:
             self._is_write_stuck = False
             size_bytes = len(pending.queue[pending]) if pending.queue else 0
-            pending.write_number = write_order.add(pending, size_bytes + REQUEST_OVERHEAD_BYTES)
+            pending.write_number = self._write_order.add(pending, size_bytes + REQUEST_OVERHEAD_BYTES)
 
-    def _is_movable(self, pending: PendingCall, now: float) -> bool:
-        """Whether the budget covers the other unfinished writes, which would accompany a write to another node."""
-        size_bytes = self._write_order.count_other_bytes(pending.write_number) if pending.call.is_write else 0
-        return size_bytes <= MAX_UNCOVERED_BYTES or size_bytes <= pending.call.retry_budget.read_balance(now)
+    def _advance_call(self, pending: PendingCall, now: float) -> None:
+        """Queue whatever a call has to send now and set its timer, or complete it with its error."""
+        call = pending.call
+        if pending.write_number:
+            call.is_movable = self._is_movable(pending, now)
+        if now >= call.canary_at:
+            self._queue_canaries(pending, now)
+
+        try:
+            attempt = call.next_attempt(now)
+        except DanubeRaftError as error:
+            if call.is_stuck_write(now):
+                self._is_write_stuck = True
+            self._complete_call(pending, error)
+            return
+
+        if attempt is None:
+            if now >= call.hedge_at:
+                self._queue_hedge(pending, now)
+            self._schedule_timer(pending, call.wake_at)
+        else:
+            self._queue_attempt(pending, attempt, now)
+
+    def _complete_call(self, pending: PendingCall, error: DanubeRaftError | None) -> None:
+        unanswered_since = pending.call.unanswered_since
+        if unanswered_since is not None and not self._may_have_waited_behind_others(pending):
+            # A lease may expire before its links count as mute. So the links that have delivered nothing during this
+            # call are replaced at their next use.
+            self._min_link_active_at = unanswered_since
+        self.cancel(pending)
+        pending.error = error
+        pending.on_done(pending)
+
+    def _may_have_waited_behind_others(self, pending: PendingCall) -> bool:
+        """Whether a backlog or an older call can explain why a call has had no response."""
+        oldest_call_id = next(iter(self.pending_calls), 0)
+        return self._has_backlog() or oldest_call_id != pending.call_id
 
     def cancel(self, pending: PendingCall) -> None:
         """Forget a call, unless it has completed. A queued request is not sent, and a late reply is dropped."""
-        if self.pending_calls.pop(pending.call_id, None) is not None:
-            self._prompt_calls.pop(pending.call_id, None)
-            self._dequeue(pending)
-            if pending.write_number:
-                self._write_order.remove(pending.write_number)
-            for request_id in pending.request_ids:
-                del self._calls_by_request_id[request_id]
+        if self.pending_calls.pop(pending.call_id, None) is None:
+            return
+        self._prompt_calls.pop(pending.call_id, None)
+        self._dequeue(pending)
+        if pending.write_number:
+            self._write_order.remove(pending.write_number)
+        for request_id in pending.request_ids:
+            del self._calls_by_request_id[request_id]
 
     def abort(self, message: str) -> None:
         """Fail all calls: as Uncertain if a write may be applied, otherwise as Rejected."""
         for pending in list(self.pending_calls.values()):
             self._complete_call(pending, pending.call.classify_local_error(Rejected(message)))
 
+    # ---------------------------------------------------------------- keeping the writes at one node
+
+    def _is_movable(self, pending: PendingCall, now: float) -> bool:
+        """Whether the budget covers the other unfinished writes, which would accompany a write to another node."""
+        size_bytes = self._write_order.count_other_bytes(pending.write_number) if pending.call.is_write else 0
+        return size_bytes <= MAX_UNCOVERED_BYTES or size_bytes <= pending.call.retry_budget.read_balance(now)
+
+    def _follow_previous_write(self, pending: PendingCall, previous_write: PendingCall, now: float) -> None:
+        """Direct a new write that would start at another node than the unfinished write before it."""
+        # Overlapping writes would otherwise stay forever at a node that completes canaries but no writes.
+        may_borrow = self._is_write_stuck and pending.call.retry_budget.read_balance(now) > 0
+        is_movable = may_borrow or self._is_movable(pending, now)
+        pending.call.follow_write(previous_write.call.endpoint, is_movable, now)
+
+    def _keep_with_other_writes(self, pending: PendingCall, status: int, now: float) -> None:
+        """Direct the retry of a write after a busy node's error. Elsewhere, it would add earlier writes to the load."""
+        newest_write = self._write_order.newest
+        if not self._is_movable(pending, now) and newest_write is not None:
+            pending.call.follow_write(newest_write.endpoint, is_movable=False, now=now)
+        elif status == Overloaded.code:
+            pending.call.follow_write(self._write_order.oldest.call.endpoint, is_movable=False, now=now)
+
+    # ---------------------------------------------------------------- queueing
+
+    def _queue_attempt(self, pending: PendingCall, attempt: Attempt, now: float) -> None:
+        if pending.hedge_queue is not None:
+            self._dequeue(pending)
+        try:
+            pending.queue, pending.endpoint = self._enqueue(pending, attempt, now)
+        except Rejected as error:
+            self._complete_call(pending, pending.call.classify_local_error(error))
+            return
+        self._schedule_timer(pending, attempt.connect_deadline)
+
+    def _queue_hedge(self, pending: PendingCall, now: float) -> None:
+        if not pending.call.is_movable:
+            pending.call.hedge_at = math.inf
+            return
+        hedge = pending.call.start_hedge(now)
+        if hedge is not None:
+            with suppress(Rejected):  # the process cannot open another socket
+                pending.hedge_queue, _ = self._enqueue(pending, hedge, now)
+
+    def _queue_canaries(self, pending: PendingCall, now: float) -> None:
+        for link_name, body in pending.call.next_canaries(now).items():
+            with suppress(Rejected):  # the process cannot open another socket
+                self._prepare_link(link_name, -math.inf, now)
+                self._unsent_canary_by_link[link_name] = pending.call, body
+        for request_id in pending.call.canary_reads:
+            if request_id not in self._calls_by_request_id:
+                self._register_request(pending, request_id)
+
+    def _enqueue(self, pending: PendingCall, attempt: Attempt, now: float) -> tuple[Requests, str]:
+        """Queue an attempt or hedge, and return its queue and the name of its link. Raises Rejected."""
+        min_active_at = attempt.min_active_at
+        if min_active_at < self._min_link_active_at:  # noqa: PLR1730 -- `max` is slower, and every request comes here
+            min_active_at = self._min_link_active_at
+
+        call = pending.call
+        needs_bypass = call.is_renewal and (call.is_unanswered or self._has_backlog())
+        if needs_bypass and self._try_prepare_bypass(pending, attempt.endpoint, min_active_at, now):
+            link_name = BYPASS_LINK_PREFIX + attempt.endpoint
+        else:
+            link_name = attempt.endpoint
+            self._prepare_link(link_name, min_active_at, now)
+
+        self._register_request(pending, attempt.request_id)
+        if link_name not in self.queues:
+            self.queues[link_name] = {}
+        queue = self.queues[link_name]
+        queue[pending] = attempt.body
+        return queue, link_name
+
+    def _try_prepare_bypass(self, pending: PendingCall, endpoint: str, min_active_at: float, now: float) -> bool:
+        """Prepare the second connection to an endpoint for a renewal. Returns False if it must use the first.
+
+        Without DNS or a free descriptor, only the existing connections work.
+        """
+        link_name = BYPASS_LINK_PREFIX + endpoint
+        if link_name in pending.failed_links:
+            # A failure counts for one attempt, so the two connections take turns.
+            pending.failed_links = tuple(name for name in pending.failed_links if name != link_name)
+            return False
+
+        bypass_active_at = now - TIMEOUT_MS if pending.call.is_unanswered else min_active_at
+        try:
+            self._prepare_link(link_name, bypass_active_at, now)
+        except Rejected:
+            return False
+        return True
+
+    def _prepare_link(self, link_name: str, min_active_at: float, now: float) -> None:
+        """Open or replace a link if necessary. Raises Rejected."""
+        is_new_link = self._ensure_link(link_name, min_active_at)
+        if not is_new_link:
+            return
+
+        # Whatever was sent under this name was sent on a connection that no longer exists.
+        self._write_order.sent_number_by_endpoint.pop(link_name, None)
+        for other in self.pending_calls.values():
+            if other.endpoint == link_name and other.queue is None:
+                other.call.on_link_replaced(now)
+                self._schedule_timer(other, other.call.wake_at)
+
+    def _has_backlog(self) -> bool:
+        write_bytes = self._write_order.count_other_bytes(0)
+        return len(self.pending_calls) > MAX_LIGHT_CALLS or write_bytes > MAX_LIGHT_WRITE_BYTES
+
+    def _register_request(self, pending: PendingCall, request_id: int) -> None:
+        self._calls_by_request_id[request_id] = pending
+        pending.request_ids.append(request_id)
+
+    def _dequeue(self, pending: PendingCall) -> None:
+        if pending.queue is not None:
+            pending.queue.pop(pending, None)
+            pending.queue = None
+        elif pending.hedge_queue is not None:
+            pending.hedge_queue.pop(pending, None)
+            pending.hedge_queue = None
+
+    # ---------------------------------------------------------------- sending
+
     def has_unsent(self, endpoint: str) -> bool:
         """Whether `flush` has something to send on a link."""
-        return bool(self.queues.get(endpoint)) or endpoint in self._unsent_canary_by_link
+        has_requests = endpoint in self.queues and bool(self.queues[endpoint])
+        return has_requests or endpoint in self._unsent_canary_by_link
 
     def flush(self, link: Link) -> None:
         """Send what is queued for a link, as far as the link accepts it."""
@@ -157,37 +333,71 @@ class Multiplexer:
             call, body = self._unsent_canary_by_link.pop(link.endpoint)
             link.send(body)
             self._expect_response(link, call, now_ms())
+
         queue = self.queues.get(link.endpoint)
-        sent_numbers = self._write_order.sent_number_by_endpoint
         while queue and link.is_connected:
-            if not self._send_predecessors(link, next(iter(queue))):
+            first_pending = next(iter(queue))
+            if first_pending.write_number and not self._send_predecessors(link, first_pending):
                 return
-            frame: dict[PendingCall, bytes] = {}
-            frame_bytes, sent_number = 0, sent_numbers.get(link.endpoint, 0)
-            for pending, body in queue.items():
-                frame_bytes += len(body)
-                if frame and (frame_bytes > MAX_FRAME_BYTES or len(frame) == MAX_FRAME_REQUESTS):
-                    break
-                if pending.write_number > sent_number:
-                    if frame and pending.write_number > sent_number + 1:
-                        break
-                    sent_number = pending.write_number
-                frame[pending] = body
+            frame, sent_number = self._select_frame(queue, link.endpoint)
             if not link.send(b"".join(frame.values())):
                 return
-            sent_numbers[link.endpoint] = sent_number
-            now = now_ms()
-            # The node responds to no request of a frame before it has received the last.
-            self._expect_response(link, next(reversed(frame)).call, now)
-            for pending in frame:
-                del queue[pending]
-                call = pending.call
-                if pending.hedge_queue is None:
-                    call.on_sent(now, link)
-                else:
-                    call.on_hedge_sent(now)
-                pending.queue = pending.hedge_queue = None
-                self._schedule_timer(pending, call.wake_at)
+            self._write_order.sent_number_by_endpoint[link.endpoint] = sent_number
+            self._on_frame_sent(link, queue, frame)
+
+    def _send_predecessors(self, link: Link, pending: PendingCall) -> bool:
+        """Hedge the earlier writes that a write would overtake on this link. Returns False if the link is full."""
+        sent_numbers = self._write_order.sent_number_by_endpoint
+        if pending.write_number <= sent_numbers.get(link.endpoint, 0) + 1:
+            return True
+
+        now = now_ms()
+        for earlier in self._write_order.list_unsent_predecessors(link.endpoint, pending.write_number):
+            hedge = earlier.call.start_hedge_at(link.endpoint, now)
+            if hedge is not None:
+                if earlier.hedge_queue is not None:
+                    self._dequeue(earlier)
+                if not link.send(hedge.body):
+                    return False
+                earlier.call.on_hedge_sent(now)
+                self._register_request(earlier, hedge.request_id)
+            sent_numbers[link.endpoint] = earlier.write_number
+        return True
+
+    def _select_frame(self, queue: Requests, link_name: str) -> tuple[Requests, int]:
+        """Return the requests at the front of a queue that may leave together, and the link's sent number after them.
+
+        The first request is always included, because `flush` has sent its predecessors.
+        """
+        frame: Requests = {}
+        frame_bytes = 0
+        sent_number = self._write_order.sent_number_by_endpoint.get(link_name, 0)
+        for pending, body in queue.items():
+            frame_bytes += len(body)
+            if frame:
+                is_full = frame_bytes > MAX_FRAME_BYTES or len(frame) == MAX_FRAME_REQUESTS
+                may_overtake_write = pending.write_number > sent_number + 1
+                if is_full or may_overtake_write:
+                    break
+            frame[pending] = body
+            if pending.write_number > sent_number:  # noqa: PLR1730 -- `max` is slower, and every request comes here
+                sent_number = pending.write_number
+        return frame, sent_number
+
+    def _on_frame_sent(self, link: Link, queue: Requests, frame: Requests) -> None:
+        """Move the calls of a frame from the queue to waiting for their replies."""
+        now = now_ms()
+        # The node responds to no request of a frame before it has received the last.
+        self._expect_response(link, next(reversed(frame)).call, now)
+        for pending in frame:
+            del queue[pending]
+            if pending.hedge_queue is None:
+                pending.call.on_sent(now, link)
+            else:
+                pending.call.on_hedge_sent(now)
+            pending.queue = None
+            pending.hedge_queue = None
+            self._schedule_timer(pending, pending.call.wake_at)
 
     def _expect_response(self, link: Link, call: Call, now: float) -> None:
         """Record that a call has sent something on a link."""
@@ -200,22 +410,7 @@ class Multiplexer:
             due_at = max(due_at, oldest_call.response_due_at(now))
         link.expect_response(due_at)
 
-    def _send_predecessors(self, link: Link, pending: PendingCall) -> bool:
-        """Hedge the earlier writes that a write would overtake on this link. Returns False if the link is full."""
-        sent_numbers = self._write_order.sent_number_by_endpoint
-        if pending.write_number <= sent_numbers.get(link.endpoint, 0) + 1:
-            return True
-        now = now_ms()
-        for earlier in self._write_order.list_unsent_predecessors(link.endpoint, pending.write_number):
-            if (hedge := earlier.call.start_hedge_at(link.endpoint, now)) is not None:
-                if earlier.hedge_queue is not None:
-                    self._dequeue(earlier)
-                if not link.send(hedge.body):
-                    return False
-                earlier.call.on_hedge_sent(now)
-                self._register_request(earlier, hedge.request_id)
-            sent_numbers[link.endpoint] = earlier.write_number
-        return True
+    # ---------------------------------------------------------------- replies
 
     def receive(self, link: Link) -> bool:
         """Process the replies that have arrived on a link. Returns whether none is left."""
@@ -230,6 +425,28 @@ class Multiplexer:
                 # No node is at this endpoint. The attempts time out, and the next endpoint gets them.
                 continue
         return False
+
+    def _deliver_replies(self, body: bytes, now: float) -> None:
+        for reply in unpack_replies(body):
+            pending = self._calls_by_request_id.get(reply[REPLY_REQUEST_ID])
+            if pending is None:
+                continue
+            try:
+                pending.call.receive(reply, now)
+            except DanubeRaftError as error:
+                self._complete_call(pending, error)
+                continue
+
+            if pending.call.result is not None:
+                self._complete_call(pending, None)
+                continue
+            is_waiting = pending.queue is None and not pending.is_parked
+            if is_waiting:
+                if pending.write_number and reply[REPLY_STATUS] in _BUSY_STATUSES:
+                    self._keep_with_other_writes(pending, reply[REPLY_STATUS], now)
+                self._advance_call(pending, now)
+
+    # ---------------------------------------------------------------- lost connections
 
     def park(self, endpoint: str) -> list[PendingCall]:
         """Suspend the calls at an endpoint whose connection was refused or lost. Pass them to `resume`."""
@@ -250,140 +467,6 @@ class Multiplexer:
             if pending.call_id in self.pending_calls:
                 self._on_unreachable(pending, now, failure)
 
-    @property
-    def wake_at(self) -> float:
-        """When to call `expire`; infinite if there is no timer."""
-        timers = self._timer_heap
-        while timers:
-            timer_at, call_id = timers[0]
-            if call_id in self.pending_calls:
-                return timer_at
-            heappop(timers)
-        return math.inf
-
-    def expire(self, now: float) -> None:
-        """Retry or fail the calls that are due."""
-        due_calls = []
-        while self.wake_at <= now:
-            timer_at, call_id = heappop(self._timer_heap)
-            pending = self.pending_calls.get(call_id)
-            if pending is not None and pending.timer_at == timer_at:
-                pending.timer_at = math.inf
-                if not pending.is_parked:
-                    due_calls.append(pending)
-        for pending in due_calls:
-            if pending.due_at > now:
-                self._schedule_timer(pending, pending.due_at)
-            elif pending.queue is not None:
-                self._dequeue(pending)
-                self._on_unreachable(pending, now, UNKNOWN_FAILURE)
-            else:
-                self._advance_call(pending, now)
-
-    def _deliver_replies(self, body: bytes, now: float) -> None:
-        for reply in unpack_replies(body):
-            pending = self._calls_by_request_id.get(reply[REPLY_REQUEST_ID])
-            if pending is None:
-                continue
-            try:
-                pending.call.receive(reply, now)
-            except DanubeRaftError as error:
-                self._complete_call(pending, error)
-                continue
-            if pending.call.result is not None:
-                self._complete_call(pending, None)
-            elif pending.queue is None and not pending.is_parked:
-                if pending.write_number and reply[REPLY_STATUS] in _BUSY_STATUSES:
-                    self._keep_with_other_writes(pending, reply[REPLY_STATUS], now)
-                self._advance_call(pending, now)
-
-    def _keep_with_other_writes(self, pending: PendingCall, status: int, now: float) -> None:
-        """Direct the retry of a write after a busy node's error. Elsewhere, it would add earlier writes to the load."""
-        if not self._is_movable(pending, now) and (newest := self._write_order.newest) is not None:
-            pending.call.follow_write(newest.endpoint, is_movable=False, now=now)
-        elif status == Overloaded.code:
-            pending.call.follow_write(self._write_order.oldest.call.endpoint, is_movable=False, now=now)
-
-    def _advance_call(self, pending: PendingCall, now: float) -> None:
-        call = pending.call
-        if pending.write_number:
-            call.is_movable = self._is_movable(pending, now)
-        if now >= call.canary_at:
-            self._queue_canaries(pending, now)
-        try:
-            attempt = call.next_attempt(now)
-        except DanubeRaftError as error:
-            self._is_write_stuck |= call.is_stuck_write(now)
-            self._complete_call(pending, error)
-            return
-        if attempt is None:
-            if now >= call.hedge_at:
-                self._queue_hedge(pending, now)
-            self._schedule_timer(pending, call.wake_at)
-            return
-        if pending.hedge_queue is not None:
-            self._dequeue(pending)
-        try:
-            pending.queue, pending.endpoint = self._enqueue(pending, attempt, now)
-        except Rejected as error:
-            self._complete_call(pending, call.classify_local_error(error))
-            return
-        self._schedule_timer(pending, attempt.connect_deadline)
-
-    def _enqueue(
-        self, pending: PendingCall, attempt: Attempt, now: float, may_bypass: bool = True
-    ) -> tuple[dict[PendingCall, bytes], str]:
-        """Queue an attempt or hedge, and return its queue and the name of its link. Raises Rejected."""
-        link_name, min_active_at, call = attempt.endpoint, attempt.min_active_at, pending.call
-        if may_bypass and self._min_link_active_at > min_active_at:
-            min_active_at = self._min_link_active_at
-        if may_bypass and call.is_renewal and (call.is_unanswered or self._has_backlog()):
-            # Without DNS or a free descriptor, only the existing connections work.
-            if (bypass_name := BYPASS_LINK_PREFIX + link_name) not in pending.failed_links:
-                bypass_active_at = now - TIMEOUT_MS if call.is_unanswered else min_active_at
-                with suppress(Rejected):
-                    bypass = attempt._replace(endpoint=bypass_name, min_active_at=bypass_active_at)
-                    return self._enqueue(pending, bypass, now, may_bypass=False)
-            pending.failed_links = tuple(name for name in pending.failed_links if name != bypass_name)
-        self._prepare_link(link_name, min_active_at, now)
-        self._register_request(pending, attempt.request_id)
-        queue = self.queues.setdefault(link_name, {})
-        queue[pending] = attempt.body
-        return queue, link_name
-
-    def _prepare_link(self, link_name: str, min_active_at: float, now: float) -> None:
-        """Open or replace a link if necessary. Raises Rejected."""
-        if self._ensure_link(link_name, min_active_at):
-            self._write_order.sent_number_by_endpoint.pop(link_name, None)
-            for other in self.pending_calls.values():
-                if other.endpoint == link_name and other.queue is None:
-                    other.call.on_link_replaced(now)
-                    self._schedule_timer(other, other.call.wake_at)
-
-    def _has_backlog(self) -> bool:
-        write_bytes = self._write_order.count_other_bytes(0)
-        return len(self.pending_calls) > MAX_LIGHT_CALLS or write_bytes > MAX_LIGHT_WRITE_BYTES
-
-    def _queue_canaries(self, pending: PendingCall, now: float) -> None:
-        for link_name, body in pending.call.next_canaries(now).items():
-            with suppress(Rejected):  # the process cannot open another socket
-                self._prepare_link(link_name, -math.inf, now)
-                self._unsent_canary_by_link[link_name] = pending.call, body
-        for request_id in pending.call.canary_reads:
-            if request_id not in self._calls_by_request_id:
-                self._register_request(pending, request_id)
-
-    def _register_request(self, pending: PendingCall, request_id: int) -> None:
-        self._calls_by_request_id[request_id] = pending
-        pending.request_ids.append(request_id)
-
-    def _queue_hedge(self, pending: PendingCall, now: float) -> None:
-        if not pending.call.is_movable:
-            pending.call.hedge_at = math.inf
-        elif (hedge := pending.call.start_hedge(now)) is not None:
-            with suppress(Rejected):  # the process cannot open another socket
-                pending.hedge_queue, _ = self._enqueue(pending, hedge, now)
-
     def _on_unreachable(self, pending: PendingCall, now: float, failure: HandshakeFailure) -> None:
         if pending.endpoint.startswith(BYPASS_LINK_PREFIX):
             pending.failed_links += (pending.endpoint,)
@@ -394,26 +477,44 @@ class Multiplexer:
         else:
             self._advance_call(pending, now)
 
+    # ---------------------------------------------------------------- timers
+
+    @property
+    def wake_at(self) -> float:
+        """When to call `expire`; infinite if there is no timer. Drops the top entries of completed calls."""
+        timers = self._timer_heap
+        while timers:
+            timer_at, call_id = timers[0]
+            if call_id in self.pending_calls:
+                return timer_at
+            heappop(timers)
+        return math.inf
+
+    def expire(self, now: float) -> None:
+        """Retry or fail the calls that are due."""
+        # All timers are taken first, so that a call whose new timer is due at once cannot keep this loop running.
+        due_calls = []
+        while self.wake_at <= now:
+            timer_at, call_id = heappop(self._timer_heap)
+            pending = self.pending_calls.get(call_id)
+            if pending is not None and pending.timer_at == timer_at:
+                pending.timer_at = math.inf
+                if not pending.is_parked:
+                    due_calls.append(pending)
+
+        for pending in due_calls:
+            if pending.due_at > now:
+                self._schedule_timer(pending, pending.due_at)
+            elif pending.queue is not None:
+                # The attempt is still queued at its connect deadline.
+                self._dequeue(pending)
+                self._on_unreachable(pending, now, UNKNOWN_FAILURE)
+            else:
+                self._advance_call(pending, now)
+
     def _schedule_timer(self, pending: PendingCall, due_at: float) -> None:
+        """Set when a call is due. A later time costs no heap entry until `expire` finds that the old one was early."""
         pending.due_at = due_at
         if due_at < pending.timer_at:
             pending.timer_at = due_at
             heappush(self._timer_heap, (due_at, pending.call_id))
-
-    def _dequeue(self, pending: PendingCall) -> None:
-        if pending.queue is not None:
-            pending.queue.pop(pending, None)
-            pending.queue = None
-        elif pending.hedge_queue is not None:
-            pending.hedge_queue.pop(pending, None)
-            pending.hedge_queue = None
-
-    def _complete_call(self, pending: PendingCall, error: DanubeRaftError | None) -> None:
-        # A lease may expire before its links count as mute. Unless other calls explain their silence, the links that
-        # have delivered nothing during this call are replaced at their next use.
-        started_at = pending.call.unanswered_since
-        if started_at is not None and not self._has_backlog() and next(iter(self.pending_calls), 0) == pending.call_id:
-            self._min_link_active_at = started_at
-        self.cancel(pending)
-        pending.error = error
-        pending.on_done(pending)

@@ -35,6 +35,7 @@ class Outage(NamedTuple):
     started_at: float
     previous_turn_at: float
     turn_delay_ms: float
+    """The time from the previous turn to the next."""
 
 
 class Pacing:
@@ -43,7 +44,9 @@ class Pacing:
     def __init__(self) -> None:
         self.outage: Outage | None = None
         self.failed_at_by_index: dict[int, float] = {}
+        """When each endpoint last failed, since the last response of any endpoint."""
         self.announced_slack_ms = 0
+        """The slack, even if it has expired. While this is 0, callers can skip `slack_ms` and `grace_ms`."""
         self._slack_expires_at = 0.0
 
     def record_interval(self, interval_ms: int, now: float) -> None:
@@ -51,7 +54,8 @@ class Pacing:
         slack_ms = max(0, min(interval_ms, MAX_HEARTBEAT_INTERVAL_MS) - HEARTBEAT_INTERVAL_MS)
         # The first clients to arrive at a node must not lose their slack, because the others follow.
         if slack_ms >= self.slack_ms(now):
-            self.announced_slack_ms, self._slack_expires_at = slack_ms, now + ANNOUNCEMENT_LIFETIME_MS
+            self.announced_slack_ms = slack_ms
+            self._slack_expires_at = now + ANNOUNCEMENT_LIFETIME_MS
 
     def slack_ms(self, now: float) -> int:
         """Return the slack, or 0 if it has expired."""
@@ -76,14 +80,13 @@ class Pacing:
         self, rng: Random, now: float, max_delay_ms: float = math.inf, deadline: float = math.inf
     ) -> float | None:
         """Return None if the caller may connect, or when to call again. `max_delay_ms` is for a short timeout."""
-        if (outage := self.outage) is None:
+        outage = self.outage
+        if outage is None:
             return None
-        turn_at = outage.previous_turn_at + min(outage.turn_delay_ms, max_delay_ms)
-        last_turn_at = deadline - min(LAST_TURN_MS, max_delay_ms)
-        if min(self.failed_at_by_index.copy().values(), default=now) < last_turn_at:
-            turn_at = min(turn_at, last_turn_at)
+        turn_at = self._next_turn_at(outage, now, max_delay_ms, deadline)
         if now < turn_at:
             return min(turn_at, now + TURN_POLL_INTERVAL_MS)
+
         if now > turn_at + MAX_TURN_DELAY_MS + self.grace_ms(now):
             # The client was idle, so its failures are outdated.
             self.end_outage()
@@ -91,9 +94,22 @@ class Pacing:
             self._start_turn(outage.started_at, rng, now)
         return None
 
-    def _start_turn(self, started_at: float, rng: Random, now: float) -> None:
+    def _next_turn_at(self, outage: Outage, now: float, max_delay_ms: float, deadline: float) -> float:
+        """Return the time of the next regular turn, or of the caller's last turn if that is earlier."""
+        turn_at = outage.previous_turn_at + min(outage.turn_delay_ms, max_delay_ms)
+        last_turn_at = deadline - min(LAST_TURN_MS, max_delay_ms)
+        # Another thread may change the failures, so this reads a copy.
+        oldest_failure_at = min(self.failed_at_by_index.copy().values(), default=now)
+        is_last_turn_over = oldest_failure_at >= last_turn_at
+        if not is_last_turn_over:
+            turn_at = min(turn_at, last_turn_at)
+        return turn_at
+
+    def _start_turn(self, outage_started_at: float, rng: Random, now: float) -> None:
+        """Record that a turn starts now, and draw the delay of the next turn."""
         if now < self._slack_expires_at:
             # The slack outlasts the outage, because the whole fleet returns at its end.
             self._slack_expires_at = now + ANNOUNCEMENT_LIFETIME_MS
-        delay_ms = min(MAX_TURN_DELAY_MS, TURN_DELAY_MIN_MS + (now - started_at) / 2) + self.grace_ms(now)
-        self.outage = Outage(started_at, now, delay_ms * rng.uniform(0.5, 1.0))
+        outage_ms = now - outage_started_at
+        delay_ms = min(MAX_TURN_DELAY_MS, TURN_DELAY_MIN_MS + outage_ms / 2) + self.grace_ms(now)
+        self.outage = Outage(outage_started_at, previous_turn_at=now, turn_delay_ms=delay_ms * rng.uniform(0.5, 1.0))

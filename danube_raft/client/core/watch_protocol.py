@@ -18,13 +18,8 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypedDict
 
 from danube_raft import errors
-from danube_raft.client.core.call import (
-    ATTEMPT_TIMEOUT_MS,
-    MAX_AUTH_FAILURES,
-    NODE_SPECIFIC_ERRORS,
-    RETRYABLE_ERRORS,
-    decode_error,
-)
+from danube_raft.client.core.call import ATTEMPT_TIMEOUT_MS, MAX_AUTH_FAILURES, decode_error
+from danube_raft.client.core.retry_policy import NODE_SPECIFIC_ERRORS, RETRYABLE_ERRORS
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.value import Codec
 from danube_raft.wire import client as wire

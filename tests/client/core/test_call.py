@@ -3,16 +3,10 @@
 import pytest
 
 from danube_raft import errors
-from danube_raft.client.core.call import (
-    ATTEMPT_TIMEOUT_MS,
-    BACKOFF_MIN_MS,
-    MAX_ATTEMPT_TIMEOUT_MS,
-    TIMEOUT_MS,
-    Attempt,
-    Call,
-)
+from danube_raft.client.core.call import ATTEMPT_TIMEOUT_MS, TIMEOUT_MS, Attempt, Call
 from danube_raft.client.core.endpoints import MAX_RETRY_BACKOFF_MS, RETRY_BACKOFF_MIN_MS, Endpoints
 from danube_raft.client.core.session import ClientSession
+from danube_raft.client.core.time_limits import BACKOFF_MIN_MS, MAX_ATTEMPT_TIMEOUT_MS
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec, feature_gate
 from danube_raft.wire.limits import (

@@ -53,7 +53,7 @@ def test_calls_succeed_soon_after_all_links_stall(world, seed):
     stall_current_links(world)
     world.run()
     recovered_at = len(world.endpoints.addresses) * (max(timeout_ms, 1_000) + 2_500)
-    assert not any(pending.error for pending in world.calls if pending.call._started_at >= recovered_at)
+    assert not any(pending.error for pending in world.calls if pending.call._time_limits.started_at >= recovered_at)
     assert all(world.replaced_links.count(address) <= 1 for address in ADDRESSES)
 
 
