@@ -39,6 +39,7 @@ class BulkBacklog:
         self.is_input_exhausted = False
         """Whether the input is exhausted or has raised `input_error`."""
         self.input_error: BaseException | None = None
+
         self._prepare_job = prepare
         self._jobs: deque[Job] = deque()
         """The job of each item. The last item has none if an exception interrupted its encoding."""
@@ -82,7 +83,8 @@ class BulkBacklog:
 
     def end_input(self, error: BaseException | None) -> None:
         """Record that the input is exhausted, or that it has raised an exception."""
-        self.input_error, self.is_input_exhausted = error, True
+        self.input_error = error
+        self.is_input_exhausted = True
 
     def pop_batch(self) -> list[Job]:
         """Return the oldest batch, even if it is not full.
@@ -91,8 +93,10 @@ class BulkBacklog:
         """
         if not self._full_batches:
             self._seal_current_batch()
-        batch, error = self._full_batches.popleft(), self.input_error
-        if error is not None and not (batch and isinstance(error, Exception)):
+        batch = self._full_batches.popleft()
+        error = self.input_error
+        can_defer_error = bool(batch) and isinstance(error, Exception)
+        if error is not None and not can_defer_error:
             raise error
         return batch
 
@@ -104,7 +108,9 @@ class BulkBacklog:
 
     def build_incomplete_error(self, cause: BaseException) -> Incomplete:
         """Return the outcome of every unreported item, after `cause` has stopped the call."""
-        failures, results, unsent_items = dict(self.failures), [], []
+        failures = dict(self.failures)
+        results = []
+        unsent_items = []
         for index, (item, job) in enumerate(zip_longest(self.items, self._jobs), self.reported_count):
             if job is None or not job.has_started:
                 unsent_items.append(item)
@@ -112,19 +118,28 @@ class BulkBacklog:
                 results.append((index, item, job.result))
             else:
                 failures[index] = (item, job.error or Uncertain(INTERRUPTED_MESSAGE))
+
         attempted_count = self.reported_count + len(self.items) - len(unsent_items)
-        message = f"the bulk write stopped after {attempted_count} item{'s' * (attempted_count != 1)}"
+        noun = "item" if attempted_count == 1 else "items"
+        message = f"the bulk write stopped after {attempted_count} {noun}"
         if failures:
             message += f", of which {len(failures)} failed (the first at index {min(failures)})"
-        error = Incomplete(f"{message}: {cause.message if isinstance(cause, DanubeRaftError) else repr(cause)}")
-        error.attempted, error.results, error.unsent = attempted_count, results, unsent_items
+        cause_text = cause.message if isinstance(cause, DanubeRaftError) else repr(cause)
+
+        error = Incomplete(f"{message}: {cause_text}")
+        error.attempted = attempted_count
+        error.results = results
+        error.unsent = unsent_items
         error.failures = [(index, *failure) for index, failure in failures.items()]
         error.__cause__ = cause
         return error
 
     def _seal_current_batch(self) -> None:
         # In this order, an interrupt can leave a batch unsent, but cannot cause it to be sent twice.
-        batch, self._open_batch, self._current_batch_keys, self._current_batch_bytes = self._open_batch, [], set(), 0
+        batch = self._open_batch
+        self._open_batch = []
+        self._current_batch_keys = set()
+        self._current_batch_bytes = 0
         self._full_batches.append(batch)
 
 
@@ -155,9 +170,10 @@ class IncompleteReporter:
     def __exit__(self, _exc_type: object, error: BaseException | None, _traceback: object) -> None:
         if error is None:
             return
-        incomplete_error = (
-            self._incomplete_error if error is self._incomplete_error else self._backlog.build_incomplete_error(error)
-        )
+        incomplete_error = self._incomplete_error
+        if incomplete_error is None or incomplete_error is not error:
+            incomplete_error = self._backlog.build_incomplete_error(error)
+
         if self._on_incomplete is not None:
             self.callback_result = self._on_incomplete(incomplete_error)
         elif error is not incomplete_error and (incomplete_error.failures or incomplete_error.unsent):

@@ -49,7 +49,8 @@ class CoroutineCatcher:
         """Call the callback."""
         if not self._can_start(argument):
             return
-        if isinstance(result := self.callback(argument), CoroutineType):
+        result = self.callback(argument)
+        if isinstance(result, CoroutineType):
             self._on_coroutine(result)
 
     def __repr__(self) -> str:
@@ -146,8 +147,6 @@ def _describe_callback(callback: Callable[..., object]) -> str:
         callback = callback.func
     name = getattr(callback, "__qualname__", type(callback).__qualname__)
     code_object = getattr(callback, "__code__", None) or getattr(type(callback).__call__, "__code__", None)
-    return (
-        name
-        if code_object is None
-        else f"{name} ({PurePath(code_object.co_filename).name}:{code_object.co_firstlineno})"
-    )
+    if code_object is None:
+        return name
+    return f"{name} ({PurePath(code_object.co_filename).name}:{code_object.co_firstlineno})"

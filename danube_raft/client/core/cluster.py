@@ -54,10 +54,12 @@ def select_cluster(session: ClientSession, endpoints: Endpoints, replies: Sequen
             f"the endpoints belong to different clusters, and each has a leader: {'; '.join(cluster_descriptions)}. "
             "Use the endpoints of one cluster only"
         )
+
     if replies:
-        session.select_cluster(
-            clusters_with_leader[0] if clusters_with_leader else session.cluster_id or replies[0].cluster_id
-        )
+        if clusters_with_leader:
+            session.select_cluster(clusters_with_leader[0])
+        else:
+            session.select_cluster(session.cluster_id or replies[0].cluster_id)
         _select_endpoint(session, endpoints, replies)
     # This comes last, so that the next request repeats a selection that was interrupted.
     endpoints.is_cluster_selected = bool(replies)
@@ -71,8 +73,10 @@ def _select_endpoint(session: ClientSession, endpoints: Endpoints, replies: Sequ
     endpoints.leader_index = next(
         (reply.endpoint_index for reply in cluster_replies if reply.leader_id == reply.node_id), None
     )
+
     newest_revision = max(reply.revision for reply in cluster_replies)
     session.observe(session.cluster_id, newest_revision)
+
     candidate_indexes = [reply.endpoint_index for reply in cluster_replies if reply.has_leader]
     if not candidate_indexes:
         # Without a leader, a lagging node cannot catch up.

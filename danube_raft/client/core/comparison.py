@@ -45,15 +45,19 @@ def compare_and_swap(
     op = CompareAndSwapOp(
         key=key, expected=operation.encode_expected(codec, expected), new=codec.encode(new), ttl_ms=ttl_ms
     )
-    if lease := lease_id(lease):
+    lease_number = lease_id(lease)
+    if lease_number:
         if ttl_ms is not None:
             raise InvalidArgument("compare_and_swap takes ttl_ms or lease, not both")
         validate_before_sending(op.declaration.name, op.to_wire())
+
     while True:
         result: SwapResult | None
-        result, revision = (
-            yield _build_leased_swap(codec, op, lease) if lease else operation.compare_and_swap(codec, op)
-        )
+        if lease_number:
+            result, revision = yield _build_leased_swap(codec, op, lease_number)
+        else:
+            result, revision = yield operation.compare_and_swap(codec, op)
+
         if result is None or (not result and result.current is None and result.version):
             # The first response was lost, and the record was too large for the nodes to keep for the retry.
             try:
@@ -61,6 +65,7 @@ def compare_and_swap(
             except Compacted:
                 continue
             result = _build_mismatch(record)
+
         if result or result.current is None or type(op.expected) is not bytes:
             return result
         stored_bytes = result.current.raw
@@ -75,24 +80,29 @@ def _build_leased_swap(codec: Codec, op: CompareAndSwapOp, lease: SupportsIndex)
     key = Key(op.key)
     if op.expected is None:
         condition = key.is_absent()
+    elif type(op.expected) is bytes:
+        condition = Condition("value", op.key, op.expected)
     else:
-        condition = Condition("value" if type(op.expected) is bytes else "mod_revision", op.key, op.expected)
-    put, get = key.put(op.new, lease=lease), key.get()
+        condition = Condition("mod_revision", op.key, op.expected)
+    put = key.put(op.new, lease=lease)
+    get = key.get()
     txn = when(condition).then(put).otherwise(get)
 
     def convert(result: TxnResult) -> SwapResult | None:
         if result.succeeded:
             put_result = txn.outcome(result, codec)[put]
-            return SwapResult(True, put_result.revision, put_result.version, None)
-        return None if result.step_results is None else _build_mismatch(txn.outcome(result, codec)[get])
+            return SwapResult(swapped=True, revision=put_result.revision, version=put_result.version, current=None)
+        if result.step_results is None:
+            return None
+        return _build_mismatch(txn.outcome(result, codec)[get])
 
     return build_request(txn.to_wire(RAW), convert)
 
 
 def _build_mismatch(record: Record | None) -> SwapResult:
     if record is None:
-        return SwapResult(False, 0, 0, None)
-    return SwapResult(False, record.mod_revision, record.version, record)
+        return SwapResult(swapped=False, revision=0, version=0, current=None)
+    return SwapResult(swapped=False, revision=record.mod_revision, version=record.version, current=record)
 
 
 def transact(codec: Codec, txn: Txn) -> RequestSequence[Outcome]:
@@ -103,6 +113,7 @@ def transact(codec: Codec, txn: Txn) -> RequestSequence[Outcome]:
     request = operation.txn(codec, txn, op)
     if not stores_json(codec):
         return (yield from _run_txn_once(request))
+
     _check_json_conditions(txn)
     conditions = tuple(
         [
@@ -116,6 +127,7 @@ def transact(codec: Codec, txn: Txn) -> RequestSequence[Outcome]:
         # The `otherwise` branch writes, so the nodes must not take it merely because of a different JSON encoding.
         validate_before_sending(request.op, request.args)
         return (yield from _run_txn_optimistically(codec, txn, op, conditions))
+
     while True:
         outcome = yield from _run_txn_once(request)
         if outcome:
@@ -161,9 +173,11 @@ def _run_txn_optimistically(
     First assume that the conditions hold. If that fails, read the keys to choose the branch, and run it on the
     condition that they have not changed.
     """
-    succeeded, guard_conditions = True, conditions
+    succeeded = True
+    guard_conditions = conditions
     for _ in range(MAX_OPTIMISTIC_ATTEMPTS):
-        guarded_op = TxnOp(compare=_encode_conditions(codec, guard_conditions), then=op.then if succeeded else op.else_)
+        branch = op.then if succeeded else op.else_
+        guarded_op = TxnOp(compare=_encode_conditions(codec, guard_conditions), then=branch)
         result: TxnResult
         result, revision = yield build_request(guarded_op, lambda result: result)
         if result.succeeded:
@@ -171,6 +185,7 @@ def _run_txn_optimistically(
             outcome.revision = revision
             return outcome
         succeeded, guard_conditions = yield from _evaluate_conditions(codec, conditions, None)
+
     # Under constant contention, let the nodes choose the branch. They compare bytes, but this always terminates.
     return (yield from _run_txn_once(operation.txn(codec, txn, op)))
 
@@ -191,16 +206,21 @@ def _evaluate_conditions(
 def _evaluate_condition(
     codec: Codec, condition: Condition, revision: int | None
 ) -> RequestSequence[tuple[bool, Condition]]:
-    field, key, expected = condition.field, condition.key, condition.expected
     if not condition.is_simple:
         return (yield from _evaluate_relational_condition(codec, condition, revision))
+
+    field = condition.field
+    key = condition.key
+    expected = condition.expected
     if field == EMPTY:
         page, _ = yield operation.list_records(codec, RangeOp(prefix=key, limit=1, revision=revision, keys_only=True))
         is_empty = not page.items
         return is_empty == expected, Condition(EMPTY, key, is_empty)
+
     record, _ = yield operation.get(codec, key, revision)
     if field == EXISTS:
-        return (record is not None) == expected, Condition(EXISTS, key, record is not None)
+        exists = record is not None
+        return exists == expected, Condition(EXISTS, key, exists)
     if field != "value":
         actual_value = 0 if record is None else getattr(record, field)
         return actual_value == expected, Condition(field, key, actual_value)
@@ -223,6 +243,7 @@ def _evaluate_relational_condition(
             codec, RangeOp(start=key, end=end or None, revision=revision, keys_only=True)
         )
         records = page.items
+
     for record in records:
         actual_value = getattr(record, field)
         if not RELATIONS[relation](actual_value, expected):

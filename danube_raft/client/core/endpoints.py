@@ -29,8 +29,10 @@ QUOTES_AND_WHITESPACE = " \t\r\n'\""
 """Characters to strip from an environment variable's value, because `docker --env-file` keeps quotes."""
 MEMBER_DISCOVERY_INTERVAL_MS = 10_000
 """Interval at which an active client discovers new members, and leaves a preferred node that has no leader."""
-DISCOVERY_DELAY_MS, DISCOVERY_SLACK_FACTOR = 20_000, 25
-"""While the preferred node is known to be up to date, that interval grows by this time or multiple of the slack."""
+DISCOVERY_DELAY_MS = 20_000
+"""While the preferred node is known to be up to date, that interval grows by up to this time."""
+DISCOVERY_SLACK_FACTOR = 25
+"""It grows by up to this multiple of the slack (`pacing.py`) instead, if that is longer."""
 MAX_REVISION_AGE_MS = 60_000
 """A write first reads the current revision if no quorum has confirmed the client's revision for this long. An older
 revision may be behind the horizon (`kv/expired_sessions.py`), and an attempt without a response would commit the write
@@ -54,6 +56,7 @@ class Endpoints:
                 raise InvalidArgument(
                     f"endpoint {address!r}: expected host:port with a port from 1 to 65535{scheme_hint}"
                 )
+
         self.addresses = addresses
         """The configured endpoints, followed by those of discovered members."""
         self.configured_endpoint_count = len(addresses)
@@ -63,10 +66,12 @@ class Endpoints:
         """Index of the leader's endpoint at the last discovery. In an idle cluster, writes are fastest there."""
         self.index_by_node_id: dict[int, int] = {}
         """The index of an endpoint that has responded, by node ID."""
+
         self._last_write_latency_ms = 0.0
         """How long the last write took."""
         self._last_request_latency_ms = 0.0
         self._read_from_leader_until = 0.0
+
         self.has_responded = False
         """Whether any endpoint has ever responded."""
         self.is_cluster_selected = len(addresses) == 1
@@ -75,9 +80,14 @@ class Endpoints:
         """How long a connection may take before the request tries the next endpoint."""
         self._retry_state_by_index: dict[int, tuple[float, int]] = {}
         """By endpoint index: the time of the next retry, and the backoff after it."""
-        self._next_member_discovery_at = self._discovery_deadline = 0.0
+
+        self._next_member_discovery_at = 0.0
+        """0 until the first request."""
+        self._discovery_deadline = 0.0
+        """The latest time to which the next discovery may be postponed."""
         self._revision_confirmed_at: float | None = None
         """The time of the last write, or else of the first request. Infinite from a refresh until a write succeeds."""
+
         self.hedging = Hedging()
         self.pacing = Pacing()
         self.retry_budget = RetryBudget()
@@ -97,10 +107,10 @@ class Endpoints:
         """Whether member discovery is due. A new client first waits for a full interval."""
         is_due = 0 < self._next_member_discovery_at <= now and self.pacing.outage is None
         if is_due or not self._next_member_discovery_at:
-            self._next_member_discovery_at = due_at = now + MEMBER_DISCOVERY_INTERVAL_MS
-            self._discovery_deadline = due_at + max(
-                DISCOVERY_DELAY_MS, DISCOVERY_SLACK_FACTOR * self.pacing.slack_ms(now)
-            )
+            due_at = now + MEMBER_DISCOVERY_INTERVAL_MS
+            self._next_member_discovery_at = due_at
+            max_delay_ms = max(DISCOVERY_DELAY_MS, DISCOVERY_SLACK_FACTOR * self.pacing.slack_ms(now))
+            self._discovery_deadline = due_at + max_delay_ms
         return is_due
 
     def postpone_discovery(self, group: WatchGroup, up_to_date_at: float) -> None:
@@ -134,18 +144,21 @@ class Endpoints:
         """
         if is_unix_endpoint(self.addresses[0]):
             return
+
         known_addresses = list(self.addresses)
         free_indexes = [
             index
             for index in range(self.configured_endpoint_count, len(known_addresses))
             if known_addresses[index] not in addresses
         ]
+
         for address in addresses:
             if address in known_addresses or not _is_address(address):
                 continue
             if free_indexes:
-                known_addresses[free_indexes[0]] = address
-                self._retry_state_by_index.pop(free_indexes.pop(0), None)
+                free_index = free_indexes.pop(0)
+                known_addresses[free_index] = address
+                self._retry_state_by_index.pop(free_index, None)
             else:
                 known_addresses.append(address)
         self.addresses = tuple(known_addresses)
@@ -169,11 +182,11 @@ class Endpoints:
 
         A watch sees a write sooner if both use the same node.
         """
-        if self.leader_index is not None and (
-            (is_idle and self._last_write_latency_ms < MAX_IDLE_WRITE_LATENCY_MS)
-            if is_write
-            else now < self._read_from_leader_until
-        ):
+        if is_write:
+            is_leader_faster = is_idle and self._last_write_latency_ms < MAX_IDLE_WRITE_LATENCY_MS
+        else:
+            is_leader_faster = now < self._read_from_leader_until
+        if is_leader_faster and self.leader_index is not None:
             return self.leader_index
         return self.preferred_index
 
@@ -186,7 +199,8 @@ class Endpoints:
         if not is_in_use:
             return self.preferred_index
         # An endpoint that is marked down takes its turn too, because nothing else would notice its recovery.
-        return (slow_index + 1 + (self.hedging.hedge_count - 1) % (endpoint_count - 1)) % endpoint_count
+        offset = 1 + (self.hedging.hedge_count - 1) % (endpoint_count - 1)
+        return (slow_index + offset) % endpoint_count
 
     def record_success(self, index: int, initial_index: int, is_write: bool, latency_ms: float, now: float) -> None:
         """Record that the endpoint at `index` served a request that had started at `initial_index`.
@@ -195,10 +209,14 @@ class Endpoints:
         """
         self._last_request_latency_ms = latency_ms
         if is_write:
-            self._last_write_latency_ms, self._revision_confirmed_at = latency_ms, now
-            if self.watch_groups and (watch_group := self.watch_groups.get(self.addresses[index])) is not None:
-                watch_group.postpone_check(now - latency_ms)
-                self.postpone_discovery(watch_group, now - latency_ms)
+            self._last_write_latency_ms = latency_ms
+            self._revision_confirmed_at = now
+            watch_group = self.watch_groups.get(self.addresses[index]) if self.watch_groups else None
+            if watch_group is not None:
+                up_to_date_at = now - latency_ms
+                watch_group.postpone_check(up_to_date_at)
+                self.postpone_discovery(watch_group, up_to_date_at)
+
         if index != initial_index:
             self.deprioritize(initial_index)
             self.preferred_index = index
@@ -212,13 +230,13 @@ class Endpoints:
         for offset in range(len(self.addresses)):
             candidate_index = (index + offset) % len(self.addresses)
             retry_at, backoff_ms = self._retry_state_by_index.get(candidate_index, (0.0, 0))
-            if now >= retry_at:
-                if backoff_ms:
-                    self._retry_state_by_index[candidate_index] = (
-                        now + backoff_ms,
-                        min(2 * backoff_ms, MAX_RETRY_BACKOFF_MS),
-                    )
-                return candidate_index
+            if now < retry_at:
+                continue
+            if backoff_ms:
+                # This request retries an endpoint that is down, so the other requests wait for another backoff.
+                next_backoff_ms = min(2 * backoff_ms, MAX_RETRY_BACKOFF_MS)
+                self._retry_state_by_index[candidate_index] = (now + backoff_ms, next_backoff_ms)
+            return candidate_index
         return None
 
     @property

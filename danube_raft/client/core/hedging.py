@@ -107,11 +107,11 @@ class Hedging:
 
     def select_delay_ms(self, latency_class: LatencyClass, now: float) -> float:
         """Return the hedge delay of a request that is sent now."""
-        if (
+        is_comparison_due = (
             self._responses_since_hedge >= COMPARISON_INTERVAL_RESPONSES
             and now - self._last_hedge_at >= COMPARISON_INTERVAL_MS
-            and latency_class.mean_ms is not None
-        ):
+        )
+        if is_comparison_due and latency_class.mean_ms is not None:
             return latency_class.min_delay_ms
         if now < latency_class.held_until:
             return min(latency_class.delay_ms, latency_class.held_delay_ms)
@@ -128,9 +128,14 @@ class Hedging:
         elapsed_ms = now - self._last_hedge_at
         earned_hedges = self._responses_since_hedge / RESPONSES_PER_HEDGE + elapsed_ms / BUDGET_INTERVAL_MS
         budget = min(self._budget_after_hedge + earned_hedges, MAX_BUDGET) - 1
-        if budget < (0 if is_paced else PACED_RESERVE) or (is_paced and elapsed_ms < HEDGE_INTERVAL_MS):
+        min_budget = 0 if is_paced else PACED_RESERVE
+        is_too_soon = is_paced and elapsed_ms < HEDGE_INTERVAL_MS
+        if budget < min_budget or is_too_soon:
             return False
-        self._budget_after_hedge, self._last_hedge_at, self._responses_since_hedge = budget, now, 0
+
+        self._budget_after_hedge = budget
+        self._last_hedge_at = now
+        self._responses_since_hedge = 0
         self.hedge_count += 1
         for latency_class in self._class_by_kind.values():
             latency_class.hold_delay(now)
@@ -144,6 +149,7 @@ def has_omitted_records(op_name: str, args: WireArray, values: WireArray) -> boo
     """
     if op_name == "txn":
         return TxnOp.read_result(values).step_results is None
+
     op = OPERATIONS[op_name].parse(args)
     if isinstance(op, PutOp) and op.prev:
         put_result = op.read_result(values)

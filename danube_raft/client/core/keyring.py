@@ -73,10 +73,8 @@ class Keyring:
         raise TypeError("a store cannot be pickled: open a new store in the other process")
 
     def _to_curve_keys(self, user_keys: Sequence[UserKey]) -> list[CurveKey | None]:
-        public_key, secret_key = (
-            credentials.public_key(self._user_secret).encode() if user_keys else b"",
-            z85.encode(self._user_secret),
-        )
+        public_key = credentials.public_key(self._user_secret).encode() if user_keys else b""
+        secret_key = z85.encode(self._user_secret)
         return [
             CurveKey(z85.encode(key.port), public_key, secret_key)
             for key in user_keys
@@ -99,6 +97,7 @@ class Keyring:
         port_state = PortState.UNKNOWN if zap_status else diagnose_client_port(address, key)
         if port_state in _PORT_FAILURES:
             return HandshakeFailure(port_failure=f"{endpoint} {_PORT_FAILURES[port_state]}")
+
         if zap_status == _ZAP_STATUS_UNKNOWN_KEY:
             reason = (
                 f"rejected the access key ({self._key_source}): it was removed, or belongs to another cluster; "
@@ -108,12 +107,18 @@ class Keyring:
             reason = self._describe_auth_mismatch(port_state)
         if not reason:
             return UNKNOWN_FAILURE
+
+        self._select_next_key(endpoint, key)
+        return HandshakeFailure(auth_failure=f"{endpoint} {reason}")
+
+    def _select_next_key(self, endpoint: str, rejected_key: CurveKey | None) -> None:
+        """Reload the keys, and let the next connection to an endpoint use the key after the rejected one."""
         with contextlib.suppress(ConfigInvalid):
             user_keys, _ = load_keys(*self._load_keys_args)
             self._curve_keys = self._to_curve_keys(user_keys) or self._curve_keys
         keys = self._curve_keys
-        self._next_key_by_endpoint[endpoint] = keys[(keys.index(key) + 1) % len(keys)] if key in keys else keys[0]
-        return HandshakeFailure(auth_failure=f"{endpoint} {reason}")
+        next_index = (keys.index(rejected_key) + 1) % len(keys) if rejected_key in keys else 0
+        self._next_key_by_endpoint[endpoint] = keys[next_index]
 
     def _describe_auth_mismatch(self, port_state: PortState) -> str:
         if port_state is PortState.REQUIRES_KEY:
@@ -141,20 +146,27 @@ def load_keys(key: str | None, key_file: str | Path | None) -> tuple[Sequence[Us
     """
     if key is not None and key_file is not None:
         raise InvalidArgument("key and key_file are mutually exclusive")
+
     key_source = "the given key"
     if key is None and key_file is None:
-        key_source, key = KEY_ENV_VAR, os.environ.get(KEY_ENV_VAR, "").strip(QUOTES_AND_WHITESPACE) or None
+        key_source = KEY_ENV_VAR
+        key = os.environ.get(KEY_ENV_VAR, "").strip(QUOTES_AND_WHITESPACE) or None
         key_file = os.environ.get(KEY_FILE_ENV_VAR)
     if key is not None:
         return credentials.parse_keys(key, UserKey, key_source), key_source
+
     if key_file is None:
         if not os.access(DEFAULT_KEY_FILE, os.F_OK):
             return (), ""
         key_file = DEFAULT_KEY_FILE
-    key_source = _normalize_path(str(key_file))
-    return credentials.read_file(key_source, UserKey) if key_source else (), key_source
+    path = _normalize_path(str(key_file))
+    if not path:
+        return (), ""
+    return credentials.read_file(path, UserKey), path
 
 
 def _normalize_path(path: str) -> str:
     """Strip surrounding quotes from a path and expand `~`, unless the path exists as written."""
-    return path if os.access(path, os.F_OK) else os.path.expanduser(path.strip(QUOTES_AND_WHITESPACE))  # noqa: PTH111 -- see above
+    if os.access(path, os.F_OK):
+        return path
+    return os.path.expanduser(path.strip(QUOTES_AND_WHITESPACE))  # noqa: PTH111 -- see above

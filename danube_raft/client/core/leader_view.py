@@ -43,7 +43,7 @@ class LeaderView:
         (self._endpoint,) = Endpoints((endpoint,)).addresses
         self._owner_process = owner
         self._closed = False
-        self._last_state = Leadership(False, None, None, 0)
+        self._last_state = Leadership(is_leader=False, current_leader=None, node_id=None, term=0)
         self._valid_until = 0.0
 
     @property
@@ -101,6 +101,9 @@ class LeaderView:
             return
         result = LeadershipPollOp.read_result(poll_call.result)
         self._last_state = Leadership(
-            result.leader_id == poll_call.node_id, result.leader_id or None, poll_call.node_id, result.term
+            is_leader=result.leader_id == poll_call.node_id,
+            current_leader=result.leader_id or None,
+            node_id=poll_call.node_id,
+            term=result.term,
         )
         self._valid_until = now_ms() + STATE_VALIDITY_MS

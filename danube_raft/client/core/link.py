@@ -71,8 +71,9 @@ TCP_STATE_LIFETIME_MS = 50
 _MONITORED_EVENTS = HANDSHAKE_FAILED_EVENTS | zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
 # ZeroMQ announces a retry after every failed attempt, so EVENT_CONNECT_RETRIED means that the connection was refused.
 
-_POLLIN, _POLLOUT = int(zmq.POLLIN), int(zmq.POLLOUT)
-"""Plain integers, because operations on pyzmq's flags are slow."""
+# These are plain integers, because operations on pyzmq's flags are slow.
+_POLLIN = int(zmq.POLLIN)
+_POLLOUT = int(zmq.POLLOUT)
 
 _link_id_counter = itertools.count()
 """Each link has an inproc address for its events."""
@@ -149,9 +150,11 @@ class ForkGuard:
     def _reopen_pool(self) -> None:
         # The lock is this process's own, because a thread of the parent may have held another one during the fork.
         with self._reopen_locks_by_pid.setdefault(os.getpid(), _thread.RLock()):
-            if self._unused_pool is not None and (pool := self._unused_pool()) is not None:
+            pool = None if self._unused_pool is None else self._unused_pool()
+            if pool is not None:
                 pool.reopen_after_fork()
-                self._pid, self._unused_pool = os.getpid(), None
+                self._pid = os.getpid()
+                self._unused_pool = None
 
 
 def open_context() -> zmq.Context[Any]:
@@ -276,7 +279,9 @@ class Link:
     ) -> None:
         self.endpoint = endpoint
         """The name under which the owner keeps the link. It may have a prefix."""
-        self._target = endpoint = endpoint.removeprefix(BYPASS_LINK_PREFIX)
+        self._target = endpoint.removeprefix(BYPASS_LINK_PREFIX)
+        """The endpoint without that prefix."""
+
         self.active_at = now_ms()
         """When the link was opened, or last received a response."""
         self.response_due_at = math.inf
@@ -286,14 +291,19 @@ class Link:
         """ZeroMQ's address of the endpoint, once it is known."""
         self._context = context
         self._descriptor: int | None = None
-        self._is_dead, self._tcp_state_expires_at = False, 0.0
+        """The descriptor of the TCP connection, once the monitor has reported it."""
+        self._is_dead = False
+        """The last result of `is_connection_dead`, which is reused until `_tcp_state_expires_at`."""
+        self._tcp_state_expires_at = 0.0
+
         self._keyring = keyring
-        self._curve_key = keyring.key_for_endpoint(endpoint)
-        self._is_resolving = not (is_ip_address(endpoint) or is_unix_endpoint(endpoint))
+        self._curve_key = keyring.key_for_endpoint(self._target)
+        self._is_resolving = not (is_ip_address(self._target) or is_unix_endpoint(self._target))
         self.has_slow_lookup = False
         """Whether name resolution has outlasted a wait for the connection."""
-        self._address = endpoint
+        self._address = self._target
         """The literal address, or an empty string if there is none, or if the connection was refused."""
+
         self.socket = _Socket()
         self.monitor = _Socket()
         """Receives the result of name resolution, and then the connection's events."""
@@ -310,6 +320,7 @@ class Link:
         _configure_dealer(self.socket, context, self._curve_key)
         self.socket.setsockopt(zmq.RECONNECT_IVL, MAX_RECONNECT_INTERVAL_MS)
         self.socket.setsockopt(zmq.CONNECT_TIMEOUT, TCP_CONNECT_TIMEOUT_MS)
+
         self.monitor.open(context, zmq.PULL)
         monitor_address = f"inproc://link-{next(_link_id_counter)}"
         try:
@@ -317,6 +328,7 @@ class Link:
             self.monitor.connect(monitor_address)
         except zmq.ZMQError as error:
             raise _socket_limit_error(error) from None
+
         if self._is_resolving:
             run_shielded(self._start_resolving, context)
         else:
@@ -356,16 +368,26 @@ class Link:
         The first read of this property after name resolution starts connecting.
         """
         while self._descriptor is None and self._address and _read_poll_flags(self.monitor) & _POLLIN:
-            frames = self.monitor.recv_multipart()
-            if self._is_resolving:
-                self._is_resolving, self._address = False, frames[-1].decode()
-                if self._address:
-                    self._connect()
-            elif (event := _MONITOR_EVENT_STRUCT.unpack(frames[0]))[0] == zmq.EVENT_CONNECTED:
-                self._descriptor = event[1]
-            else:
-                self._address = ""
-        return not self._address or (self._descriptor is not None and bool(_read_poll_flags(self.monitor) & _POLLIN))
+            self._on_monitor_message(self.monitor.recv_multipart())
+        if not self._address:
+            return True
+        # Once the connection is established, any further event means that it has ended.
+        return self._descriptor is not None and bool(_read_poll_flags(self.monitor) & _POLLIN)
+
+    def _on_monitor_message(self, frames: list[bytes]) -> None:
+        """Process the result of name resolution, or the first event of the connection."""
+        if self._is_resolving:
+            self._address = frames[-1].decode()
+            self._is_resolving = False
+            if self._address:
+                self._connect()
+            return
+
+        event, event_value = _MONITOR_EVENT_STRUCT.unpack(frames[0])
+        if event == zmq.EVENT_CONNECTED:
+            self._descriptor = event_value
+        else:
+            self._address = ""
 
     def expect_response(self, due_at: float) -> None:
         """Record that a request was sent, whose response is due at that time."""
@@ -435,7 +457,8 @@ class Link:
         poller.register(self.monitor, zmq.POLLIN)
         while not (self.is_connected or self.is_lost) and now_ms() < deadline:
             poller.poll(poll_timeout_ms(deadline - now_ms()))
-        self.has_slow_lookup |= self._is_resolving
+        if self._is_resolving:
+            self.has_slow_lookup = True
         return self.is_connected
 
     def is_ready(self, poll_flags: int) -> bool:

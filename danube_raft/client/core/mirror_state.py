@@ -58,6 +58,7 @@ class MirrorContents:
         self.max_bytes = max_bytes
         self.builds_events = builds_events
         """Whether `replace` and `apply` build events. If false, they return an empty list."""
+
         self.records: dict[str | bytes, Record | None] = {}
         """The records by key. None marks a key that the revision being applied deletes."""
         self.keys: SortedList = SortedList()
@@ -68,6 +69,7 @@ class MirrorContents:
         self.revision = 0
         self.size_bytes = 0
         """Approximate memory usage of the records."""
+
         self.is_opened = is_opened
         """Whether `open` is in progress, or has succeeded."""
         self.error: DanubeRaftError | None = None
@@ -85,6 +87,7 @@ class MirrorContents:
                 changed_records.append(record)
             if visited_count % ITEMS_PER_YIELD == 0:
                 await yield_control()
+
         for visited_count, key in enumerate(self.keys, 1):
             old_record = self.records.get(key)
             if old_record is not None and key not in listed_keys:
@@ -104,7 +107,8 @@ class MirrorContents:
         deleted_keys: list[str] = []
         new_size_bytes = self.size_bytes
         for visited_count, record in enumerate(changed_records, 1):
-            key, raw_value = record.key, record.raw
+            key = record.key
+            raw_value = record.raw
             previous_record = self.records.get(key)
             if previous_record is not None:
                 new_size_bytes -= previous_record.memory_bytes
@@ -121,6 +125,7 @@ class MirrorContents:
                 events.append(Event(DELETE if raw_value is None else PUT, record, previous_record))
             if visited_count % ITEMS_PER_YIELD == 0:
                 await yield_control()
+
         if new_size_bytes > self.max_bytes:
             raise memory_limit_error(self.prefix, self.max_bytes)
 
@@ -128,7 +133,8 @@ class MirrorContents:
             if self.error is None:
                 self.records.update(changes)
                 self.count += len(added_keys) - len(deleted_keys)
-                self.size_bytes, self.revision = new_size_bytes, revision
+                self.size_bytes = new_size_bytes
+                self.revision = revision
 
         async for key_batch in _iter_batches(added_keys):
             await self._run_locked(partial(self._add_keys, key_batch))
@@ -165,7 +171,8 @@ class MirrorContents:
         """Drop the contents. Every later read raises this error."""
         self.error = self.error or error
         # A reader may still be using the old containers. It checks for the error afterwards.
-        self.records, self.keys = {}, SortedList()
+        self.records = {}
+        self.keys = SortedList()
 
     def detach_after_fork(self) -> None:
         """Stop the mirror in a newly forked process. Another thread of the parent process may have held the lock."""
@@ -173,7 +180,8 @@ class MirrorContents:
         self.error = Rejected(FORKED_MESSAGE)
         # Keep the records, because freeing them would copy all the pages shared with the parent process.
         self._pre_fork_contents = (self.records, self.keys)
-        self.records, self.keys = {}, SortedList()
+        self.records = {}
+        self.keys = SortedList()
 
     def raise_if_failed(self) -> None:
         """Raise the error that stopped the mirror, if any."""

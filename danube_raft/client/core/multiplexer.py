@@ -81,6 +81,7 @@ class PendingCall:
         """The call's number in the `WriteOrder`, or 0 if it is no write."""
         self.request_ids: list[int] = []
         """The request ids of all attempts."""
+
         self.endpoint = ""
         """The name of the last attempt's link."""
         self.queue: Requests | None = None
@@ -91,6 +92,7 @@ class PendingCall:
         """The second connections that have failed. The renewal's next attempt at such a node uses the first."""
         self.is_parked = False
         """Whether the connection was lost, and the owner has yet to report the cause."""
+
         self.due_at = math.inf
         """When the call needs attention if no reply arrives."""
         self.timer_at = math.inf

@@ -207,11 +207,10 @@ def lease_keep_alive(leases: tuple[int, ...]) -> Request[tuple[int, ...]]:
     def convert(result: LeaseKeepAliveResult) -> tuple[int, ...]:
         missing_leases = [lease for lease, ttl_ms in zip(leases, result.ttls_ms, strict=True) if not ttl_ms]
         if missing_leases:
-            raise LeaseNotFound(
-                f"lease expired, revoked or never granted to this user: {', '.join(map(str, missing_leases))}"
-                + ("; all others were renewed" if len(missing_leases) < len(leases) else ""),
-                missing_leases,
-            )
+            message = f"lease expired, revoked or never granted to this user: {', '.join(map(str, missing_leases))}"
+            if len(missing_leases) < len(leases):
+                message += "; all others were renewed"
+            raise LeaseNotFound(message, missing_leases)
         return result.ttls_ms
 
     return build_request(LeaseKeepAliveOp(leases=leases), convert)
@@ -260,9 +259,11 @@ def next_lease_page_first_id(first_id: int, page: list[LeaseInfo]) -> int | None
     """
     if page:
         return page[-1].lease + 1 if page[-1].lease < MAX_LEASE_ID else None
-    return next(
-        (next_first_id for next_first_id in (MAX_INTEGER, FIRST_NEGATIVE_LEASE_ID) if first_id < next_first_id), None
-    )
+    if first_id < MAX_INTEGER:
+        return MAX_INTEGER
+    if first_id < FIRST_NEGATIVE_LEASE_ID:
+        return FIRST_NEGATIVE_LEASE_ID
+    return None
 
 
 def is_end_of_lease_list(first_id: int, error: Rejected) -> bool:
@@ -425,8 +426,10 @@ def member_history() -> Request[list[MemberChangeRecord]]:
 
 
 def _format_node(node: NodeName | None) -> str:
-    text = "" if node is None else str(node)
-    if node is not None and not text:
+    if node is None:
+        return ""
+    text = str(node)
+    if not text:
         raise InvalidArgument("expected the Raft address or node ID of a member, not an empty string")
     return text
 
@@ -437,7 +440,9 @@ def next_member_change_op(op: ChangeMembersOp, response: MemberChangeProgress) -
     If the leader chose the node, as it may for a transfer, the request now names that node, because the next leader
     would choose a different one.
     """
-    return op if op.node or not response["node_id"] else op._replace(node=str(response["node_id"]))
+    if op.node or not response["node_id"]:
+        return op
+    return op._replace(node=str(response["node_id"]))
 
 
 def member_change_timeout_error(response: MemberChangeProgress, timeout_ms: int) -> Uncertain:
@@ -450,9 +455,12 @@ def member_change_timeout_error(response: MemberChangeProgress, timeout_ms: int)
 
 def user_set(name: str, read: Paths, write: Paths, admin: bool, snapshot: bool = False) -> Request[int]:
     """Set the paths and flags of a user."""
-    read, write = ((paths,) if isinstance(paths, str) else tuple(paths) for paths in (read, write))
-    op = UserSetOp(name=name, read=read, write=write, admin=admin, snapshot=snapshot)
+    op = UserSetOp(name=name, read=_to_path_tuple(read), write=_to_path_tuple(write), admin=admin, snapshot=snapshot)
     return build_request(op, lambda result: result.mod_revision)
+
+
+def _to_path_tuple(paths: Paths) -> tuple[str, ...]:
+    return (paths,) if isinstance(paths, str) else tuple(paths)
 
 
 def supports_roles(status: NodeStatus) -> bool:
@@ -531,8 +539,11 @@ def user_list(name: str) -> Request[dict[str, dict[str, Any]]]:
             "read": list(user["read"]),
             "write": list(user["write"]),
         }
-        optional_fields = {"roles": list(user["roles"]), "has_password": user["has_password"]}
-        optional_fields["snapshot"] = user.get("snapshot")
+        optional_fields = {
+            "roles": list(user["roles"]),
+            "has_password": user["has_password"],
+            "snapshot": user.get("snapshot"),
+        }
         return description | {field: value for field, value in optional_fields.items() if value}
 
     return build_request(

@@ -85,6 +85,7 @@ class Job:
         """Set after `result` is final."""
         self.result: Any = None
         self.error: DanubeRaftError | None = None
+
         try:
             prepare(self)
             self.size = estimate_size(self.request.args)
@@ -99,6 +100,7 @@ class Job:
                 return True
             if error is not None:
                 raise error
+
             assert call.result is not None
             self.result = self.request.decode(call.result)
             if self.request_sequence is None:
@@ -115,7 +117,7 @@ def prepare_put(codec: Codec, lease: int, job: Job) -> None:
     if not isinstance(job.item, tuple | list) or len(job.item) != 2:
         raise InvalidArgument("an item of put_many must be a (key, value) pair")
     key, value = job.item
-    job.request = operation.put(codec, key, value, MetaOptions.NONE, False, lease)
+    job.request = operation.put(codec, key, value, MetaOptions.NONE, prev=False, lease=lease)
     if isinstance(key, str):
         job.key = key.encode(errors="surrogatepass")
     elif isinstance(key, bytes):
@@ -175,6 +177,7 @@ class Pipeline(Generic[PermitsT]):
         """Whether a job has failed, and `stops_at_error` keeps all further jobs from starting."""
         self.wake: Callable[[], object] = lambda: None
         """Called when a call completes and no other completed call is waiting for `advance`."""
+
         self._new_call = new_call
         self._stops_at_error = stops_at_error
         self._can_start_more_jobs = False
@@ -183,8 +186,10 @@ class Pipeline(Generic[PermitsT]):
         """Started jobs whose next request waits for the window."""
         self._in_flight: dict[PendingCall, Job] = {}
         self._completed_calls: list[PendingCall] = []
+
         self._window_size = WINDOW_REQUESTS_MIN
-        self._in_flight_request_bytes = self._unreported_result_bytes = 0
+        self._in_flight_request_bytes = 0
+        self._unreported_result_bytes = 0
         self._expected_response_bytes = 0.0
 
     @property
@@ -205,20 +210,25 @@ class Pipeline(Generic[PermitsT]):
     def pop_finished(self) -> list[Job]:
         """Remove and return the finished jobs, in input order."""
         assert not self._in_flight
-        finished_jobs, self._started_jobs, self._unreported_result_bytes = self._started_jobs, [], 0
+        finished_jobs = self._started_jobs
+        self._started_jobs = []
+        self._unreported_result_bytes = 0
         return finished_jobs
 
     def advance(self, multiplexer: Multiplexer) -> None:
         """Process the completed calls, and refill the window."""
         now = now_ms()
         self._process_completed_calls(now)
-        self.is_waiting_for_permit = self._can_start_more_jobs = False
+
+        self.is_waiting_for_permit = False
+        self._can_start_more_jobs = False
         for _ in range(MAX_JOBS_PER_WINDOW_REFILL):
             queue = self._next_job_queue()
             if not queue or self._is_window_full():
                 return
             job = queue[0]
-            if job.error is None and needs_deduplication_serial(job.request.op) and not self.permits.try_acquire():
+            needs_permit = job.error is None and needs_deduplication_serial(job.request.op)
+            if needs_permit and not self.permits.try_acquire():
                 self.is_waiting_for_permit = not self._in_flight
                 return
             self._start_job(multiplexer, self._pop_job(queue), now)
@@ -241,12 +251,10 @@ class Pipeline(Generic[PermitsT]):
 
     def _next_job_queue(self) -> deque[Job]:
         """The queue from which the next request starts."""
-        if (
-            self._jobs_with_next_request
-            or self.has_stopped_on_error
-            or self.has_timed_out
-            or self._unreported_result_bytes >= MAX_BATCH_BYTES
-        ):
+        is_batch_paused = (
+            self.has_stopped_on_error or self.has_timed_out or self._unreported_result_bytes >= MAX_BATCH_BYTES
+        )
+        if self._jobs_with_next_request or is_batch_paused:
             return self._jobs_with_next_request
         return self.queued_jobs
 
@@ -259,25 +267,27 @@ class Pipeline(Generic[PermitsT]):
 
     def _is_window_full(self) -> bool:
         in_flight_count = len(self._in_flight)
-        return (
-            in_flight_count >= self._window_size
-            or self._in_flight_request_bytes + in_flight_count * self._expected_response_bytes >= MAX_WINDOW_BYTES
-        )
+        expected_bytes = self._in_flight_request_bytes + in_flight_count * self._expected_response_bytes
+        return in_flight_count >= self._window_size or expected_bytes >= MAX_WINDOW_BYTES
 
     def _start_job(self, multiplexer: Multiplexer, job: Job, now: float) -> None:
         if job.error is not None:
             self._fail_job(job, job.error)
             return
-        job.deadline = job.deadline or now + self.timeout_ms
+
+        if not job.deadline:
+            job.deadline = now + self.timeout_ms
         remaining_ms = round(job.deadline - now)
         try:
             if remaining_ms < 1:
                 raise comparison.contention_error(self.timeout_ms)
             pending_call = PendingCall(self._new_call(job.request, now, remaining_ms), self._on_call_done)
         except DanubeRaftError as error:
-            self.permits.release(needs_deduplication_serial(job.request.op))
+            permit_count = 1 if needs_deduplication_serial(job.request.op) else 0
+            self.permits.release(permit_count)
             self._fail_job(job, error)
             return
+
         self._in_flight[pending_call] = job
         self._in_flight_request_bytes += job.size
         multiplexer.start(pending_call, now)
@@ -288,18 +298,24 @@ class Pipeline(Generic[PermitsT]):
         self._completed_calls.append(pending_call)
 
     def _process_completed_calls(self, now: float) -> None:
-        completed_calls, self._completed_calls = self._completed_calls, []
+        completed_calls = self._completed_calls
+        self._completed_calls = []
         slow_request_cutoff_time = now - min(SLOW_RESPONSE_MS, self.timeout_ms / 4)
         for pending_call in completed_calls:
-            job, call = self._in_flight.pop(pending_call), pending_call.call
+            job = self._in_flight.pop(pending_call)
+            call = pending_call.call
             self.permits.release(call.close())
             self._in_flight_request_bytes -= job.size
-            self._window_size += -1 if job.deadline - self.timeout_ms < slow_request_cutoff_time else 1
+
+            job_started_at = job.deadline - self.timeout_ms
+            is_slow = job_started_at < slow_request_cutoff_time
+            self._window_size += -1 if is_slow else 1
             response_bytes = estimate_size(call.result or ())
             self._unreported_result_bytes += response_bytes
             self._expected_response_bytes = max(
                 response_bytes, self._expected_response_bytes * RESPONSE_SIZE_DECAY_FACTOR
             )
+
             try:
                 if job.handle_outcome(call, pending_call.error):
                     self._jobs_with_next_request.append(job)
@@ -312,4 +328,5 @@ class Pipeline(Generic[PermitsT]):
     def _fail_job(self, job: Job, error: DanubeRaftError) -> None:
         job.error = error
         self.has_stopped_on_error = self._stops_at_error
-        self.has_timed_out |= isinstance(error, (*RETRYABLE_ERRORS, NoConnection))
+        if isinstance(error, (*RETRYABLE_ERRORS, NoConnection)):
+            self.has_timed_out = True

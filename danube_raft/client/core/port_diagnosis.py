@@ -88,7 +88,10 @@ def diagnose_client_port(address: str, key: CurveKey | None) -> PortState:
 def _read_mechanism(connection: socket.socket) -> bytes:
     connection.sendall(_GREETING_PREFIX)
     greeting = b""
-    while len(greeting) < _GREETING_BYTES and (chunk := connection.recv(_GREETING_BYTES - len(greeting))):
+    while len(greeting) < _GREETING_BYTES:
+        chunk = connection.recv(_GREETING_BYTES - len(greeting))
+        if not chunk:
+            break
         greeting += chunk
     return greeting[_MECHANISM_SLICE].rstrip(b"\0")
 
@@ -108,14 +111,15 @@ def _diagnose_unencrypted(connection: socket.socket, timeout_s: float) -> PortSt
 
 def _diagnose_encrypted(address: str, key: CurveKey, timeout_s: float) -> PortState:
     for _ in range(LIMIT_TEST_ROUNDS):
-        event = _attempt_handshake(address, key, timeout_s)
-        if event in (zmq.EVENT_HANDSHAKE_SUCCEEDED, zmq.EVENT_HANDSHAKE_FAILED_AUTH):
+        own_key_event = _attempt_handshake(address, key, timeout_s)
+        if own_key_event in (zmq.EVENT_HANDSHAKE_SUCCEEDED, zmq.EVENT_HANDSHAKE_FAILED_AUTH):
             return PortState.RESPONSIVE
-        event = _attempt_handshake(address, CurveKey(key.server, *zmq.curve_keypair()), timeout_s)
-        if event is None:
+
+        random_key_event = _attempt_handshake(address, CurveKey(key.server, *zmq.curve_keypair()), timeout_s)
+        if random_key_event is None:
             return PortState.HUNG
-        if event != zmq.EVENT_HANDSHAKE_FAILED_AUTH:
-            return PortState.OTHER_SERVER_KEY if event & HANDSHAKE_FAILED_EVENTS else PortState.UNKNOWN
+        if random_key_event != zmq.EVENT_HANDSHAKE_FAILED_AUTH:
+            return PortState.OTHER_SERVER_KEY if random_key_event & HANDSHAKE_FAILED_EVENTS else PortState.UNKNOWN
     return PortState.CONNECTION_LIMIT
 
 
@@ -130,7 +134,8 @@ def _attempt_handshake(address: str, key: CurveKey, timeout_s: float) -> int | N
             dealer.connect(f"tcp://{address}")
             poller = new_poller()
             poller.register(monitor, zmq.POLLIN)
-            has_event = bool(poller.poll(round(1_000 * timeout_s)))
-            event = int.from_bytes(monitor.recv_multipart()[0][:2], sys.byteorder) if has_event else None
+            event = None
+            if poller.poll(round(1_000 * timeout_s)):
+                event = int.from_bytes(monitor.recv_multipart()[0][:2], sys.byteorder)
             dealer.disable_monitor()
     return event

@@ -20,9 +20,14 @@ from danube_raft.wire.status import PrefixSize
 
 MAX_UNRANKED_PREFIXES = 1_000
 MAX_GROUPS = 10
-MIN_SHARE, MIN_PARTIAL_WORD_SHARE = 0.02, 0.25
-"""The share of its parent's remaining bytes that keeps a prefix apart. One more letter may be the start of an ID."""
-_PREFIX, _TOTAL_BYTES, _LIVE_BYTES = attrgetter("prefix"), attrgetter("total_bytes"), attrgetter("live_bytes")
+MIN_SHARE = 0.02
+"""The share of its parent's remaining bytes that keeps a prefix apart."""
+MIN_PARTIAL_WORD_SHARE = 0.25
+"""The share for a prefix that adds only one letter to its parent, because that letter may be the start of an ID."""
+
+_PREFIX = attrgetter("prefix")
+_TOTAL_BYTES = attrgetter("total_bytes")
+_LIVE_BYTES = attrgetter("live_bytes")
 
 
 @dataclass(slots=True)
@@ -58,29 +63,41 @@ class PrefixRanking:
 
     def add(self, rows: Iterable[tuple[str | bytes, int, int]]) -> None:
         """Count the next page."""
-        stack, last_key, key_bytes = self._incomplete, self._last_key, self._last_key_bytes
+        stack = self._incomplete
         for raw_key, live_bytes, history_bytes in rows:
             key = raw_key if isinstance(raw_key, str) else raw_key.decode(errors="backslashreplace")
-            prefix, row_bytes = leading_segments(key, include_second_segment=True), live_bytes + history_bytes
-            key_bytes, last_key = row_bytes + key_bytes if key == last_key else row_bytes, key
+            row_bytes = live_bytes + history_bytes
+            key_bytes = self._last_key_bytes + row_bytes if key == self._last_key else row_bytes
+            self._last_key = key
+            self._last_key_bytes = key_bytes
+
             while stack and not key.startswith(stack[-1].prefix):
                 self._unranked.append(stack.pop())
-            if stack and (size := stack[-1]).prefix == prefix:
+
+            prefix = leading_segments(key, include_second_segment=True)
+            if stack and stack[-1].prefix == prefix:
+                size = stack[-1]
                 size.total_bytes += row_bytes
                 size.live_bytes += live_bytes
                 if key_bytes > size.largest_key_bytes:
-                    size.largest_key, size.largest_key_bytes = key, key_bytes
+                    size.largest_key = key
+                    size.largest_key_bytes = key_bytes
             else:
                 stack.append(_Size(prefix, row_bytes, live_bytes, key, key_bytes))
-        self._last_key, self._last_key_bytes = last_key, key_bytes
+
         if len(self._unranked) > self._limit + MAX_UNRANKED_PREFIXES:
-            min_bytes = self._largest[-1].total_bytes if self._largest else 0
-            self._largest += [size for size in self._unranked if size.total_bytes >= min_bytes]
-            self._largest = _rank(self._largest)[: self._limit]
-            # The last prefixes keep their parent crowded, however few of its prefixes follow.
-            self._groups = _group(self._groups + self._unranked[:-MAX_GROUPS], self._last_key)
-            self._groups += self._unranked[-MAX_GROUPS:]
-            self._unranked = []
+            self._rank_complete_prefixes()
+
+    def _rank_complete_prefixes(self) -> None:
+        """Reduce the unranked prefixes to the largest ones and to groups, which bounds the memory."""
+        min_bytes = self._largest[-1].total_bytes if self._largest else 0
+        self._largest += [size for size in self._unranked if size.total_bytes >= min_bytes]
+        self._largest = _rank(self._largest)[: self._limit]
+
+        # The last prefixes keep their parent crowded, however few of its prefixes follow.
+        self._groups = _group(self._groups + self._unranked[:-MAX_GROUPS], self._last_key)
+        self._groups += self._unranked[-MAX_GROUPS:]
+        self._unranked = []
 
     def result(self) -> list[PrefixSize]:
         """Return the prefixes, largest first."""
@@ -100,37 +117,52 @@ def _group(sizes: list[_Size], last_key: str | None = None) -> list[_Size]:
     for parent in sorted(_find_crowded_parents(list(map(_PREFIX, sizes))), reverse=True):
         start = bisect_left(sizes, parent, key=_PREFIX)
         end = bisect_right(sizes, parent, start, key=lambda size: size.prefix[: len(parent)])
-        if end - start > MAX_GROUPS + (MAX_UNRANKED_PREFIXES if last_key and last_key.startswith(parent) else 0):
+        max_count = MAX_GROUPS
+        if last_key and last_key.startswith(parent):
+            max_count += MAX_UNRANKED_PREFIXES
+        if end - start > max_count:
             sizes[start:end] = _merge_small_prefixes(parent, sizes[start:end])
     return sizes
 
 
 def _find_crowded_parents(prefixes: list[str]) -> set[str]:
     """Return the parents of more than `MAX_GROUPS` of the sorted prefixes, without visiting each prefix."""
-    parents, ranges = set(), [(0, len(prefixes), 0)] if prefixes else []
+    parents = set()
+    # Each range of prefixes has a common start of at least the given length. The loop appends the crowded subranges.
+    ranges = [(0, len(prefixes), 0)] if prefixes else []
     for start, end, length in ranges:
-        first, last = prefixes[start], prefixes[end - 1]
+        first = prefixes[start]
+        last = prefixes[end - 1]
         while length < len(first) and first[length] == last[length]:
             length += 1
         parents.add(first[:length].rstrip(digits))
+
+        # A child has one more character. It is crowded if it starts at `index` and still holds MAX_GROUPS further on.
         index = start
         while index + MAX_GROUPS < end:
             child = prefixes[index + MAX_GROUPS][: length + 1]
-            if (child_start := bisect_left(prefixes, child, index, end)) > index:
+            child_start = bisect_left(prefixes, child, index, end)
+            if child_start > index:
                 index = child_start
                 continue
-            index = bisect_right(prefixes, child, index, end, key=itemgetter(slice(length + 1)))
+            child_end = bisect_right(prefixes, child, index, end, key=itemgetter(slice(length + 1)))
             if len(child) > length:
-                ranges.append((child_start, index, length + 1))
+                ranges.append((child_start, child_end, length + 1))
+            index = child_end
     return parents
 
 
 def _merge_small_prefixes(parent: str, sizes: list[_Size]) -> list[_Size]:
-    remaining_bytes, groups, small_sizes = sum(map(_TOTAL_BYTES, sizes)), list[_Size](), []
-    for size in (candidates := iter(sorted(sizes, key=_TOTAL_BYTES, reverse=True))):
+    """Return the sum of the small prefixes under the parent's name, followed by the prefixes that stay apart."""
+    remaining_bytes = sum(map(_TOTAL_BYTES, sizes))
+    groups: list[_Size] = []
+    small_sizes: list[_Size] = []
+    largest_first = sorted(sizes, key=_TOTAL_BYTES, reverse=True)
+    for index, size in enumerate(largest_first):
         if len(groups) == MAX_GROUPS - 1 or size.total_bytes < remaining_bytes * MIN_SHARE:
-            small_sizes += [size, *candidates]
+            small_sizes += largest_first[index:]
             break
+
         suffix = size.prefix.removeprefix(parent).lstrip(digits)
         is_partial_word = len(suffix) == 1 and suffix.isalpha() and size.prefix != size.largest_key
         if size.prefix == parent or (is_partial_word and size.total_bytes < remaining_bytes * MIN_PARTIAL_WORD_SHARE):
@@ -142,7 +174,8 @@ def _merge_small_prefixes(parent: str, sizes: list[_Size]) -> list[_Size]:
 
 
 def _sum(prefix: str, sizes: list[_Size]) -> _Size:
-    total_bytes, live_bytes = sum(map(_TOTAL_BYTES, sizes)), sum(map(_LIVE_BYTES, sizes))
+    total_bytes = sum(map(_TOTAL_BYTES, sizes))
+    live_bytes = sum(map(_LIVE_BYTES, sizes))
     largest = max(sizes, key=attrgetter("largest_key_bytes"))
     return _Size(prefix, total_bytes, live_bytes, largest.largest_key, largest.largest_key_bytes)
 

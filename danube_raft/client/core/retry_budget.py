@@ -39,7 +39,8 @@ class RetryBudget:
         if balance < INITIAL_BALANCE_BYTES:
             half_lives = max(0.0, now - self._recovered_at) / RECOVERY_HALF_LIFE_MS
             balance = INITIAL_BALANCE_BYTES - (INITIAL_BALANCE_BYTES - balance) * 0.5**half_lives
-        self._balance_bytes, self._recovered_at = balance, now
+        self._balance_bytes = balance
+        self._recovered_at = now
         return balance
 
     def spend(self, size_bytes: int, now: float) -> None:

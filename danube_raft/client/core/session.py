@@ -113,6 +113,7 @@ class ClientSession:
     def allocate_serial(self, claim: Claim | None) -> int:
         """Put the next serial in flight. It must not be sent before `is_in_serial_window` returns True."""
         with self._atomic_section:
+            # This must remain one statement without a call, so that no interrupt or thread separates the updates.
             self._in_flight_serials[serial := self._next_serial], self._next_serial = claim, self._next_serial + 1
         return serial
 
@@ -121,7 +122,8 @@ class ClientSession:
         if claim is None:
             assert self.has_free_serial
             return self.allocate_serial(None)
-        serial, claim.serial = claim.serial, 0
+        serial = claim.serial
+        claim.serial = 0
         assert serial
         return serial
 
@@ -135,7 +137,8 @@ class ClientSession:
         old_low_water = self.low_water
         while (lowest_serial := self.low_water) < self._next_serial:
             claim = self._in_flight_serials.get(lowest_serial)
-            if lowest_serial in self._in_flight_serials if claim is None else claim.is_active:
+            is_in_flight = (lowest_serial in self._in_flight_serials) if claim is None else claim.is_active
+            if is_in_flight:
                 break
             self._in_flight_serials.pop(lowest_serial, None)
             with self._atomic_section:

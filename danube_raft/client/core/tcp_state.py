@@ -12,13 +12,16 @@ from socket import IPPROTO_TCP, SocketType
 
 MAX_PACKET_GAP_MS = 900
 """Less than the attempt timeout, and more than two retransmissions on a local network."""
-_TCP_INFO, _TCP_INFO_FIELDS = 11, struct.Struct("=2xB53xI")
+_TCP_INFO = 11
+_TCP_INFO_FIELDS = struct.Struct("=2xB53xI")
+"""`tcpi_retransmits` and `tcpi_last_ack_recv` of Linux's `struct tcp_info`."""
 
 
 def is_connection_dead(descriptor: int) -> bool:
     """Query the kernel. Must run shielded, because an interrupt would close the descriptor."""
     if sys.platform != "linux":
         return False
+
     try:
         connection = SocketType(fileno=descriptor)
         try:
@@ -28,5 +31,6 @@ def is_connection_dead(descriptor: int) -> bool:
         retransmit_count, ms_since_ack = _TCP_INFO_FIELDS.unpack(fields)
     except (OSError, struct.error):
         return False
+
     # Unacknowledged data alone proves nothing, because it may have just been sent on an idle connection.
     return bool(retransmit_count and ms_since_ack > MAX_PACKET_GAP_MS)

@@ -48,6 +48,7 @@ class WatchCheck:
         self.heartbeat_request_id = 0
         """The ID of the heartbeats on the watch's connection, or 0."""
         self._heartbeats_requested_at = 0.0
+
         self._open_link = connect
         self._protocol = protocol
         self._endpoints = endpoints
@@ -55,10 +56,13 @@ class WatchCheck:
         """None while the watch needs no checks."""
         self._seen_faster_node: FasterNode | None = None
         self._is_moving = False
+
         self._body = b""
         self._started_at = 0.0
-        self._hedge_at = self._deadline = math.inf
-        """When to hedge the check in flight, and when to abandon the hedge. At most one of them is finite."""
+        self._hedge_at = math.inf
+        """When to hedge the check in flight."""
+        self._deadline = math.inf
+        """When to abandon the hedge. At most one of these two times is finite."""
         self._min_hedge_delay_ms: float = HEDGE_DELAY_MIN_MS
         self._hedge_link: Link | None = None
         self._is_hedge_sent = False
@@ -84,7 +88,9 @@ class WatchCheck:
 
     def _abandon(self) -> None:
         """End the check in flight, if there is one."""
-        self.request_id, self._hedge_at, self._deadline = 0, math.inf, math.inf
+        self.request_id = 0
+        self._hedge_at = math.inf
+        self._deadline = math.inf
         self._close_hedge()
 
     def begin_wait(self, wake: Callable[[], None], now: float) -> float:
@@ -108,16 +114,16 @@ class WatchCheck:
     def is_due(self, now: float) -> bool:
         """Whether `try_follow` or `advance` may have something to do."""
         group = self._group
-        return group is not None and (
-            now >= (min(self._hedge_at, self._deadline) if self.request_id else group.next_check_at)
-            or self._hedge_link is not None
-            or group.faster_node is not self._seen_faster_node
-        )
+        if group is None:
+            return False
+        due_at = min(self._hedge_at, self._deadline) if self.request_id else group.next_check_at
+        return now >= due_at or self._hedge_link is not None or group.faster_node is not self._seen_faster_node
 
     def on_reply(self, reply: wire.WireReply, now: float) -> None:
         """Process the reply of the watch's own node. A rejection counts as no response."""
         if self._group is not None and self._is_success(reply):
-            self._group.latency_ms, self._min_hedge_delay_ms = now - self._started_at, HEDGE_DELAY_MIN_MS
+            self._group.latency_ms = now - self._started_at
+            self._min_hedge_delay_ms = HEDGE_DELAY_MIN_MS
             self._endpoints.postpone_discovery(self._group, self._started_at)
             self._abandon()
 
@@ -153,32 +159,43 @@ class WatchCheck:
         group = self._group
         if group is None or len(self._endpoints.addresses) == 1:
             return None
-        if (faster_node := self._poll_hedge(now)) is not None:
+
+        faster_node = self._poll_hedge(now)
+        if faster_node is not None:
             group.announce_move(faster_node)
             if self._can_resume_at(faster_node):
                 return self._take_hedge_link(now)
             self._close_hedge()
+
         if now >= self._deadline:
             self._abandon()
         if now >= self._hedge_at:
-            # The node may have rejected the check.
-            link.send(self._body)
-            other_addresses = [address for address in self._endpoints.addresses if address != link.endpoint]
-            other_addresses = other_addresses or [link.endpoint]  # all endpoints are equal
-            self._start_hedge(group, other_addresses[group.hedge_count % len(other_addresses)], now)
-            group.hedge_count += 1
+            self._retry_and_hedge(link, group, now)
         elif not self.request_id and group.try_start_check(now):
-            self.request_id, self._body = self._protocol.build_check()
-            self._started_at, self._deadline = now, math.inf
-            self._hedge_at = now + max(self._min_hedge_delay_ms, min(2 * group.latency_ms, ATTEMPT_TIMEOUT_MS))
-            self._hedge_at += self._endpoints.pacing.grace_ms(now)
-            link.send(self._body + self._build_due_heartbeat_request(group, now))
+            self._send_check(link, group, now)
         return None
+
+    def _send_check(self, link: Link, group: WatchGroup, now: float) -> None:
+        self.request_id, self._body = self._protocol.build_check()
+        self._started_at = now
+        self._deadline = math.inf
+        hedge_delay_ms = max(self._min_hedge_delay_ms, min(2 * group.latency_ms, ATTEMPT_TIMEOUT_MS))
+        self._hedge_at = now + hedge_delay_ms + self._endpoints.pacing.grace_ms(now)
+        link.send(self._body + self._build_due_heartbeat_request(group, now))
+
+    def _retry_and_hedge(self, link: Link, group: WatchGroup, now: float) -> None:
+        # The node may have rejected the check.
+        link.send(self._body)
+        other_addresses = [address for address in self._endpoints.addresses if address != link.endpoint]
+        other_addresses = other_addresses or [link.endpoint]  # all endpoints are equal
+        self._start_hedge(group, other_addresses[group.hedge_count % len(other_addresses)], now)
+        group.hedge_count += 1
 
     def _build_due_heartbeat_request(self, group: WatchGroup, now: float) -> bytes:
         if now < group.next_heartbeat_request_at:
             return b""
-        self._heartbeats_requested_at, group.next_heartbeat_request_at = now, now + HEARTBEAT_STREAM_MS
+        self._heartbeats_requested_at = now
+        group.next_heartbeat_request_at = now + HEARTBEAT_STREAM_MS
         self.heartbeat_request_id, body = self._protocol.build_heartbeat_request()
         return body
 
@@ -186,14 +203,17 @@ class WatchCheck:
         return max(1, self._protocol.next_revision - 1) >= node.compaction_revision
 
     def _take_hedge_link(self, now: float) -> Link:
-        faster_link, self._hedge_link, self._is_moving = self._hedge_link, None, True
+        faster_link = self._hedge_link
         assert faster_link is not None
+        self._hedge_link = None
+        self._is_moving = True
         self._min_hedge_delay_ms = min(MOVE_BACKOFF_FACTOR * self._min_hedge_delay_ms, MAX_TRANSFER_TIMEOUT_MS)
         self.restart(faster_link.endpoint, now)
         return faster_link
 
     def _start_hedge(self, group: WatchGroup, address: str, now: float) -> None:
-        self._hedge_at, self._is_hedge_sent = math.inf, False
+        self._hedge_at = math.inf
+        self._is_hedge_sent = False
         self._deadline = now + self._protocol.check_timeout_ms
         if len(group.hedging_watches) < MAX_HEDGE_LINKS:
             with suppress(Rejected):  # the process cannot open another socket
@@ -203,7 +223,8 @@ class WatchCheck:
     def _close_hedge(self) -> None:
         if self._group is not None:
             self._group.hedging_watches.discard(self)
-        link, self._hedge_link = self._hedge_link, None
+        link = self._hedge_link
+        self._hedge_link = None
         if link is not None:
             link.close()
 
@@ -212,6 +233,7 @@ class WatchCheck:
         link = self._hedge_link
         if link is None:
             return None
+
         if link.is_lost:
             self._close_hedge()
         elif not self._is_hedge_sent:
@@ -219,7 +241,8 @@ class WatchCheck:
         elif (body := link.receive()) is not None:
             with suppress(codec.Malformed):
                 for reply in wire.unpack_replies(body):
-                    if (compaction_revision := self._read_compaction_revision(reply)) is not None:
+                    compaction_revision = self._read_compaction_revision(reply)
+                    if compaction_revision is not None:
                         return FasterNode(link.endpoint, compaction_revision, now + ATTEMPT_TIMEOUT_MS)
             self._close_hedge()
         return None

@@ -44,12 +44,15 @@ class WatchConnection:
         self._protocol = protocol
         self._endpoints = endpoints
         self._check = WatchCheck(connect, protocol, endpoints)
+
         self._endpoint_index = endpoints.preferred_index
+        """The endpoint of the next link, which follows that of the current link."""
         self._connect_timeout_ms = CONNECT_TIMEOUT_MS
         """The next connect timeout. It doubles after a timeout, to allow for a distant node or DNS server."""
         self._link: Link | None = None
         self._connect_deadline = 0.0
         """The deadline of the connection attempt in progress, or 0."""
+
         self._raw_events: deque[WireEvent] = deque()
         """The undecoded events of the current revision."""
         self._events: deque[Event] = deque()
@@ -85,6 +88,7 @@ class WatchConnection:
             if self.closed:
                 return []
             yield from self._decode_batch()
+
         events = list(self._events)
         self._events.clear()
         if events:
@@ -96,13 +100,13 @@ class WatchConnection:
 
         This stops before a revision that carries credit, so reading ahead does not let the node send more.
         """
-        protocol, remaining_event_limit = self._protocol, ITEMS_PER_YIELD
+        protocol = self._protocol
+        remaining_event_limit = ITEMS_PER_YIELD
         revisions: list[list[Event]] = []
-        while (
-            protocol.ready_revisions
-            and not protocol.ready_revisions[0].credit
-            and len(protocol.ready_revisions[0].raw_events) <= remaining_event_limit
-        ):
+        while protocol.ready_revisions:
+            upcoming = protocol.ready_revisions[0]
+            if upcoming.credit or len(upcoming.raw_events) > remaining_event_limit:
+                break
             self.revision, raw_events, _ = protocol.pop_revision()
             revisions.append([Event.of(fields, protocol.codec) for fields in raw_events])
             remaining_event_limit -= len(raw_events)
@@ -135,7 +139,9 @@ class WatchConnection:
 
         The caller must close the links.
         """
-        self._link, self._connect_deadline, self._endpoint_index = None, 0.0, self._endpoints.preferred_index
+        self._link = None
+        self._connect_deadline = 0.0
+        self._endpoint_index = self._endpoints.preferred_index
         self._raw_events.clear()
         self._events.clear()
         self._protocol.rewind(revision)
@@ -155,7 +161,10 @@ class WatchConnection:
             self._raw_events.popleft()
 
     def _receive_revision(self, deadline: float | None, up_to: int | None = None) -> Steps[None]:
-        protocol, effective_deadline, has_polled = self._protocol, deadline, False
+        """Wait for the next complete revision, at most until `deadline` or until the watch has passed `up_to`."""
+        protocol = self._protocol
+        effective_deadline = deadline
+        has_polled = False
         while not self.closed:
             if protocol.ready_revisions:
                 self._raw_events.extend(protocol.pop_revision().raw_events)
@@ -167,6 +176,7 @@ class WatchConnection:
                     # again.
                     self._endpoints.is_cluster_selected = False
                 raise protocol.error
+
             # Even with a timeout of 0, the caller receives the events that are already available.
             if has_polled and effective_deadline is not None and now_ms() >= effective_deadline:
                 break
@@ -176,6 +186,7 @@ class WatchConnection:
                 if self.revision >= up_to:
                     break
                 protocol.expedite_progress_request()
+
             if self._link is None or not protocol.connected:
                 yield from self._connect(deadline)
                 if deadline is not None and protocol.connected:
@@ -194,7 +205,8 @@ class WatchConnection:
         """
         if not self._connect_deadline:
             self._close_link()
-        protocol, pacing = self._protocol, self._endpoints.pacing
+        protocol = self._protocol
+        pacing = self._endpoints.pacing
         if self._link is None:
             now = now_ms()
             retry_at = protocol.retry_at if now < protocol.retry_at else pacing.take_turn(protocol.random, now)
@@ -205,32 +217,47 @@ class WatchConnection:
             self._link = self._open_link(addresses[self._endpoint_index % len(addresses)])
             self._endpoint_index = (self._endpoint_index + 1) % len(addresses)
             self._connect_deadline = now_ms() + self._connect_timeout_ms + pacing.grace_ms(now)
-        link, connect_deadline = self._link, self._connect_deadline
+
+        link = self._link
+        connect_deadline = self._connect_deadline
         while not (self.closed or link.is_connected or link.is_lost) and now_ms() < connect_deadline:
             yield Wait(connect_deadline, link, zmq.POLLOUT)
         self._connect_deadline = 0.0
         if self.closed:
             return
+
         if link.is_connected:
             pacing.end_outage()
             self._connect_timeout_ms = CONNECT_TIMEOUT_MS
         elif not link.is_lost:
             self._connect_timeout_ms = min(2 * self._connect_timeout_ms, ATTEMPT_TIMEOUT_MS)
+
         self._check.restart(link.endpoint, now_ms())
-        if not link.is_connected or not link.send(self._protocol.subscribe(now_ms())):
-            diagnose_handshake = link.prepare_diagnosis()
-            auth_failure = (yield diagnose_handshake).auth_failure if diagnose_handshake else ""
-            self._protocol.on_disconnect(now_ms(), auth_failure)
-            if auth_failure:
-                pacing.end_outage()
-            else:
-                self._record_failure(now_ms())
-            self._close_link()
+        is_subscribed = link.is_connected and link.send(protocol.subscribe(now_ms()))
+        if not is_subscribed:
+            yield from self._on_connect_failure(link)
+
+    def _on_connect_failure(self, link: Link) -> Steps[None]:
+        auth_failure = ""
+        diagnose_handshake = link.prepare_diagnosis()
+        if diagnose_handshake:
+            handshake_failure = yield diagnose_handshake
+            auth_failure = handshake_failure.auth_failure
+
+        self._protocol.on_disconnect(now_ms(), auth_failure)
+        if auth_failure:
+            self._endpoints.pacing.end_outage()
+        else:
+            self._record_failure(now_ms())
+        self._close_link()
 
     def _record_failure(self, now: float) -> None:
         """Count a failed link. The jitter spreads the clients of its node over a time that grows with their number."""
-        protocol, pacing, count = self._protocol, self._endpoints.pacing, len(self._endpoints.addresses)
-        pacing.record_failure((self._endpoint_index - 1) % count, count, protocol.random, now)
+        protocol = self._protocol
+        pacing = self._endpoints.pacing
+        endpoint_count = len(self._endpoints.addresses)
+        failed_index = (self._endpoint_index - 1) % endpoint_count
+        pacing.record_failure(failed_index, endpoint_count, protocol.random, now)
         protocol.retry_at += protocol.random.uniform(0, pacing.slack_ms(now))
 
     def _close_link(self) -> None:
@@ -246,14 +273,17 @@ class WatchConnection:
             yield Wait(_cap_at_deadline(wake_at, deadline), link)
         finally:
             self._check.end_wait()
+
         is_lost = link.is_lost
         yield from self._drain_link(link)
+
         now = now_ms()
         self._protocol.slack_ms = self._endpoints.pacing.slack_ms(now)
         if self._protocol.connected and (is_lost or self._protocol.has_timed_out(now) or not self.send_due_requests()):
             self._protocol.on_disconnect(now)
             if is_lost:
                 self._record_failure(now)
+
         if self._check.is_due(now) and self._protocol.connected and not link.is_ready(zmq.POLLIN):
             if (faster_address := self._check.try_follow(now)) is not None:
                 self._follow(faster_address, now)
@@ -266,7 +296,8 @@ class WatchConnection:
         """Make the watch reconnect to a node that has just responded, and that many watches now connect to."""
         addresses = self._endpoints.addresses
         if faster_address in addresses:
-            self._endpoint_index, self._connect_timeout_ms = addresses.index(faster_address), ATTEMPT_TIMEOUT_MS
+            self._endpoint_index = addresses.index(faster_address)
+            self._connect_timeout_ms = ATTEMPT_TIMEOUT_MS
             self._protocol.begin_move(now)
 
     def _move(self, slow_link: Link, faster_link: Link, now: float) -> None:
@@ -288,6 +319,7 @@ class WatchConnection:
             body = link.receive()
             if body is None:
                 return
+
             unaccounted_frame_bytes = len(body)
             try:
                 for reply in unpack_replies(body):
@@ -298,6 +330,7 @@ class WatchConnection:
                     unaccounted_frame_bytes = protocol.receive(reply, unaccounted_frame_bytes, now_ms())
             except codec.Malformed:
                 protocol.on_disconnect(now_ms())
+
             if not protocol.ready_revisions:
                 # The frame may have been one megabyte of a large revision, with more frames already waiting.
                 yield YIELD_TO_LOOP

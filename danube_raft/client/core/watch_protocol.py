@@ -111,6 +111,7 @@ class WatchOptions(NamedTuple):
             )
         if exact and len(prefix_list) != 1:
             raise errors.InvalidArgument("a watch with exact=True takes exactly one key")
+
         options = WatchOptions(
             tuple(prefix_list), prev, keys_only, puts, deletes, latest, WATCH_CREDIT_BYTES, exact, consistency
         )
@@ -160,23 +161,29 @@ class WatchProtocol:
         self.slack_ms = 0
         """Set by the owner (`pacing.py`)."""
         self.random = session.random
+
         self._session = session
         self._options = options
         self.cluster_id = cluster_id
         self._endpoint_count = endpoint_count
+
         self._disconnect_count = 0
         """The number of lost connections since a node of the watch's cluster last replied."""
         self._auth_failure_count = 0
         """The number of authentication failures since that reply."""
         self._has_worked = False
         self._auth_grace_ends_at = now
+
         self._watch_id = 0
         self._control_request_ids: deque[int] = deque(maxlen=8)
         self._incomplete_revision_events: dict[str | bytes, WireEvent] = {}
         """The events of a revision that is not complete yet, by key."""
         self._partial_revision = 0
         self._unacked_consumed_bytes = 0
-        self._next_progress_at = self._last_progress_at = self._keep_alive_at = now
+
+        self._next_progress_at = now
+        self._last_progress_at = now
+        self._keep_alive_at = now
         self._reply_deadline = now
         self._transfer_timeout_ms = PROGRESS_TIMEOUT_MS
         self._is_awaiting_events = False
@@ -192,13 +199,15 @@ class WatchProtocol:
         self._incomplete_revision_events = {}
         self._unacked_consumed_bytes = 0
         self.connected = True
-        self._next_progress_at, self._last_progress_at = now + PROGRESS_INTERVAL_MS + self.slack_ms, now
+
+        self._next_progress_at = now + PROGRESS_INTERVAL_MS + self.slack_ms
+        self._last_progress_at = now
         self._keep_alive_at = now + KEEP_ALIVE_INTERVAL_MS
         # There may be no events. The reply to the progress request then shows that the node is alive.
         self._reply_deadline = now + PROGRESS_TIMEOUT_MS
-        return (
-            self._pack(self._options.to_operation(self.next_revision), self._watch_id) + self._build_progress_request()
-        )
+
+        subscription = self._pack(self._options.to_operation(self.next_revision), self._watch_id)
+        return subscription + self._build_progress_request()
 
     def due_requests(self, now: float, is_node_current: Callable[[float], bool] = lambda _: False) -> bytes | None:
         """The requests that are due now: credit and keep-alive. None: there are none."""
@@ -208,12 +217,15 @@ class WatchProtocol:
             if is_idle and self._next_progress_at <= self._keep_alive_at and is_node_current(now):
                 self._reply_deadline = self._next_progress_at + PROGRESS_TIMEOUT_MS
                 return None
-            self._last_progress_at, self._keep_alive_at = now, now + KEEP_ALIVE_INTERVAL_MS
+
+            self._last_progress_at = now
+            self._keep_alive_at = now + KEEP_ALIVE_INTERVAL_MS
             self._reply_deadline = min(self._reply_deadline, now + PROGRESS_TIMEOUT_MS)
             if self.slack_ms and not self._unacked_consumed_bytes:
                 # A node that announces its interval takes the progress request as a keep-alive.
                 return self._build_progress_request()
             return self._build_flow_control_request() + self._build_progress_request()
+
         if self._unacked_consumed_bytes >= self._options.credit_bytes // 2:
             return self._build_flow_control_request()
         return None
@@ -255,24 +267,30 @@ class WatchProtocol:
         """
         if self._is_awaiting_events and self.has_timed_out(now):
             self._transfer_timeout_ms = min(2 * self._transfer_timeout_ms, MAX_TRANSFER_TIMEOUT_MS)
-        self.connected = self.has_node_replied = self._is_awaiting_events = False
+        self.connected = False
+        self.has_node_replied = False
+        self._is_awaiting_events = False
         self._disconnect_count += 1
+
         if auth_failure:
             if self._has_worked and not self._auth_failure_count:
                 self._auth_grace_ends_at = now + AUTH_GRACE_PERIOD_MS
             self._auth_failure_count += 1
             if self._auth_failure_count >= MAX_AUTH_FAILURES * self._endpoint_count and now >= self._auth_grace_ends_at:
                 self.error = errors.Unauthenticated(auth_failure)
+
         self.retry_at = now + self._backoff_ms
         self._backoff_ms = min(2 * self._backoff_ms, MAX_RESUME_BACKOFF_MS)
 
     def begin_move(self, now: float) -> None:
         """Drop a subscription that has not failed. Subscribe again at `retry_at`."""
-        self.connected, self.retry_at = False, now + RESUME_BACKOFF_MIN_MS
+        self.connected = False
+        self.retry_at = now + RESUME_BACKOFF_MIN_MS
 
     def rewind(self, revision: int) -> None:
         """Drop the subscription and all buffered events. The next subscription starts after `revision`."""
-        self.connected = self.has_node_replied = False
+        self.connected = False
+        self.has_node_replied = False
         self.ready_revisions.clear()
         self.next_revision = revision + 1
 
@@ -282,7 +300,9 @@ class WatchProtocol:
 
     @property
     def _extra_reply_time_ms(self) -> int:
-        return self.slack_ms + (self._transfer_timeout_ms - PROGRESS_TIMEOUT_MS if self._is_awaiting_events else 0)
+        if self._is_awaiting_events:
+            return self.slack_ms + self._transfer_timeout_ms - PROGRESS_TIMEOUT_MS
+        return self.slack_ms
 
     def has_timed_out(self, now: float) -> bool:
         """Whether the node has not replied in time."""
@@ -305,13 +325,16 @@ class WatchProtocol:
         if reply[wire.REPLY_STATUS] != wire.STATUS_OK:
             self._on_error_reply(request_id, decode_error(reply), now)
             return size_bytes
-        self._disconnect_count = self._auth_failure_count = 0
+
+        self._disconnect_count = 0
+        self._auth_failure_count = 0
         self._has_worked = True
         self.has_node_replied = self.connected
         self._reply_deadline = max(self._reply_deadline, max(self._next_progress_at, now) + PROGRESS_TIMEOUT_MS)
         self._backoff_ms = RESUME_BACKOFF_MIN_MS
         if request_id != self._watch_id or self.error is not None:
             return size_bytes
+
         self.cluster_id = cluster_id
         frame = wire.read_watch_frame(reply[wire.REPLY_RESULT :])
         self._is_awaiting_events = isinstance(frame, wire.ProgressFrame) and frame.revision < reply[wire.REPLY_REVISION]
@@ -342,8 +365,9 @@ class WatchProtocol:
         return self._pack(WatchProgressOp(watch=self._watch_id), request_id)
 
     def _build_flow_control_request(self) -> bytes:
-        request_id, credit_bytes = self._session.next_request_id(), self._unacked_consumed_bytes
+        request_id = self._session.next_request_id()
         self._control_request_ids.append(request_id)
+        credit_bytes = self._unacked_consumed_bytes
         self._unacked_consumed_bytes = 0
         return self._pack(WatchCreditOp(watch=self._watch_id, credit_bytes=credit_bytes), request_id)
 
@@ -370,17 +394,21 @@ class WatchProtocol:
         old_ready_revision_count = len(self.ready_revisions)
         for event in frame.events:
             record = event[EVENT_RECORD]
-            key, revision = record[KEY], record[MOD_REVISION]
+            revision = record[MOD_REVISION]
             if revision < self.next_revision:
                 continue
             if revision != self._partial_revision:
                 self._complete_revision()
                 self._partial_revision = revision
             # A key changes only once in a revision. So a second event of a key is a duplicate.
-            self._incomplete_revision_events[key] = event
-        if not frame.has_more:
+            self._incomplete_revision_events[record[KEY]] = event
+
+        if frame.has_more:
+            self._advance_past_revision(frame.revision - 1)
+        else:
             self._complete_revision()
-        self._advance_past_revision(frame.revision - 1 if frame.has_more else frame.revision)
+            self._advance_past_revision(frame.revision)
+
         if len(self.ready_revisions) > old_ready_revision_count and not frame.has_more:
             self.ready_revisions[-1] = self.ready_revisions[-1]._replace(credit=size_bytes)
         else:

@@ -32,7 +32,10 @@ class WriteOrder(Generic[T]):
 
     def count_other_bytes(self, number: int) -> int:
         """Return the size of the unfinished writes besides write `number`, or of all of them for 0."""
-        return self._total_bytes - (self._writes[number][1] if number else 0)
+        if not number:
+            return self._total_bytes
+        _, own_bytes = self._writes[number]
+        return self._total_bytes - own_bytes
 
     @property
     def oldest(self) -> T:
@@ -43,7 +46,10 @@ class WriteOrder(Generic[T]):
     def newest(self) -> T | None:
         """The unfinished write that started last."""
         writes = self._writes
-        return (writes.get(self._last_number) or next(reversed(writes.values())))[0] if writes else None
+        if not writes:
+            return None
+        write, _ = writes.get(self._last_number) or next(reversed(writes.values()))
+        return write
 
     def add(self, write: T, size_bytes: int) -> int:
         """Append a write, and return its number."""
@@ -54,7 +60,8 @@ class WriteOrder(Generic[T]):
 
     def remove(self, number: int) -> None:
         """Forget a write that has finished."""
-        self._total_bytes -= self._writes.pop(number)[1]
+        _, size_bytes = self._writes.pop(number)
+        self._total_bytes -= size_bytes
 
     def list_unsent_predecessors(self, endpoint: str, number: int) -> list[T]:
         """Return the writes that must be sent to `endpoint` before the unfinished write `number`, in order."""
