@@ -6,7 +6,7 @@
     gzip or zip file        ->  decompressed
 
 The steps apply in this order. Formats are detected from the content. Every command that reads a snapshot uses
-`staged_input`.
+`staged_input`. A JSON dump comes through here only if it is a URL or has `--identity` (`migrate/command.py`).
 """
 
 from __future__ import annotations

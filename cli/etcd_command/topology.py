@@ -87,6 +87,7 @@ def translate_peer_urls(options: EtcdOptions, is_new_member: bool, stored: Store
         if normalize_address(address) not in map(normalize_address, seeds):
             seeds.append(address)
     if not (is_new_member and may_bootstrap):
+        # These seeds only locate an existing cluster, so dropping some does not change the membership.
         seeds = list(filter(is_address, seeds))[:MAX_SEEDS]
 
     return {
@@ -96,6 +97,7 @@ def translate_peer_urls(options: EtcdOptions, is_new_member: bool, stored: Store
         "etcd_peer_urls": own_urls,
         "seed_nodes": seeds if other_addresses else [],
         "may_bootstrap": may_bootstrap,
+        # For this setting, 0 would mean no limit.
         "etcd_max_learners": max(options["max-learners"], 1),
     }
 
@@ -129,7 +131,10 @@ def _choose_own_address(
 
 
 def _may_receive(listen_urls: tuple[Url, ...], address: str) -> bool:
-    """Whether a connection to `address` may arrive at one of the URLs without address translation."""
+    """Whether a connection to `address` may arrive at one of the URLs without address translation.
+
+    A host name is not resolved, so only its port is compared.
+    """
     host, port = split_address("", address)
     hosts = {"127.0.0.1" if url.host == "localhost" else url.host for url in listen_urls if int(url.port or 0) == port}
     if is_ip_address(address):

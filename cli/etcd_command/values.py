@@ -21,6 +21,7 @@ _NS_PER_UNIT = {
     "h": NS_PER_HOUR,
 }  # fmt: skip
 _DURATION_TERM = r"([0-9]{1,30}(?:\.[0-9]{0,30})?|\.[0-9]{1,30})(ns|us|µs|μs|ms|s|m|h)"
+"""A number and its unit. The units are the keys of `_NS_PER_UNIT`, and `ms` must precede `m`."""
 _INTEGER_PATTERN = re.compile(
     r"0[xX](_?[0-9a-fA-F])+|0[bB](_?[01])+|0[oO](_?[0-7])+|(0(_?[0-7])*)|[1-9](_?[0-9]){0,30}"
 )
@@ -74,7 +75,9 @@ def _parse_digits(text: str, limit: int, expectation: str) -> int:
     match = _INTEGER_PATTERN.fullmatch(text)
     if match is None:
         raise ValueError(f"expected {expectation}")
-    number = int(text, 8 if match[4] else 0)
+    # Go reads `010` as octal, but Python rejects it when it infers the base.
+    is_bare_octal = match[4] is not None
+    number = int(text, 8 if is_bare_octal else 0)
     if number >= limit:
         raise ValueError("the number is out of range")
     return number

@@ -38,7 +38,10 @@ NO_ROOT_ROLE = "no root role"
 ROOT_REQUIRED = "root needed"
 MEMBER_ALLOWS_ANONYMOUS_ACCESS = "exposed"
 ACCOUNT_LIMIT_REACHED = "too many accounts, roles or permissions"
-"""Rejection details. They are part of the replicated state and must never change. `results.py` has the messages."""
+"""Rejection details. They are part of the replicated state and must never change.
+
+Each needs a message in `results.py`. `AUTH_ERRORS` in `etcd/api/records.py` maps those that etcd also reports.
+"""
 
 
 class Account(NamedTuple):
@@ -138,6 +141,7 @@ class Accounts:
     def _remove_role(self, role: str) -> AffectedUsers:
         _require(not (self.is_enabled and role == ROOT), ROOT_REQUIRED)
         _require(role in self.roles, NO_SUCH_ROLE)
+        # Storing the role increments the revision and finds its users.
         affected_users = self._store_role(role, ())
         del self.roles[role]
         for name in affected_users:

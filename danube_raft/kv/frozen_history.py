@@ -37,7 +37,10 @@ class FrozenHistory:
         self._event_end = len(history.events)
         """The other unread events are `history.events[_event_start:_event_end]`."""
         self.dropped_bytes = 0
-        """The size of the frozen versions that compactions have dropped from the history."""
+        """The size of the frozen versions that compactions have dropped from the history.
+
+        It includes versions that the snapshot had already encoded, so it is only an upper bound of the pinned size.
+        """
 
         history.observers.append(self)
 

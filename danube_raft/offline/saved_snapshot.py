@@ -65,7 +65,7 @@ class LoadedSnapshot(NamedTuple):
         return StateTime() if self.is_from_etcd else derive_state_time(self.machine, read_configuration(self.machine))
 
     def summary(self) -> dict[str, Any]:
-        """The time and the result of `summary`, with additional fields for etcd's format."""
+        """The time and the result of `summarize`, with additional fields for etcd's format."""
         fields = summarize(self.meta, self.machine) | self.time().fields()
         if self.has_etcd_format:
             users = self.machine.users
@@ -134,7 +134,7 @@ def load_native(
                 f"its header says that the last entry is {meta.index} of term {meta.term}, but its state ends at entry "
                 f"{machine.applied_index} of term {machine.applied_term}"
             )
-        read_configuration(machine)
+        read_configuration(machine)  # raises Corrupt if the configuration cannot be decoded
     return meta, machine
 
 
@@ -152,7 +152,8 @@ def summarize(meta: SnapshotMeta, machine: Machine) -> dict[str, Any]:
     """Summarise a snapshot as a map of names to values.
 
     Sizes are in bytes. `state_bytes` is the size that counts against `quota_bytes`, and `state_memory_bytes` is the
-    size in the sizing rule.
+    size in the sizing rule. `members` has the addresses of all members, whether their `kind` is voter, learner or
+    leaving.
     """
     key_history = machine.history
     return {

@@ -69,6 +69,7 @@ NODE_ID_LIMIT = 1 << 53
 MAX_BOOTSTRAP_RECORD_BYTES = 8192
 """Maximum size of the packed configuration in a bootstrap record: seven members with the longest allowed names."""
 MAX_PREVIOUS_IDS = 16
+"""An ID change drops at most one previous ID, so a lower limit would not shorten a list that is already stored."""
 MAX_ID_CHANGES = 2
 """A disk that forces more node ID changes than this within `ID_CHANGE_WINDOW_MS` is considered faulty."""
 ID_CHANGE_WINDOW_MS = 3_600_000
@@ -237,7 +238,7 @@ class DataDir(LockedDir):
         )
 
     def _reject_etcd_data(self) -> None:
-        """Raise ConfigInvalid if this directory, which holds no node, holds the data of etcd."""
+        """Raise ConfigInvalid if this directory, which holds no node, holds the data of etcd. For subclasses."""
         if (member_dir := self.etcd_member_dir()) is not None:
             raise ConfigInvalid(
                 f"{self.path} holds the data of etcd ({member_dir}), not of a danube-raft node. To convert it, stop "
@@ -401,7 +402,7 @@ class DataDir(LockedDir):
         """Set aside all persistent node state, so that the directory counts as new. Durable on return."""
         with self._convert_errors("read it"):
             state_file_names = {file.name for file in self.path.iterdir()} & STATE_FILES
-        # While any of the last three remains, `identity` does not mistake the directory for a new one.
+        # While any of the last three remains, `read_identity` does not mistake the directory for a new one.
         names_to_move_last = [name for name in ("identity.json", "boot_epoch.json", "log") if name in state_file_names]
         set_aside(self.path, [*sorted(state_file_names.difference(names_to_move_last)), *names_to_move_last])
 

@@ -4,6 +4,8 @@ A frame is `[boot epoch, frame number, [kind, field…], …]` in MessagePack. I
 most of the cost is per frame. The receiving edge drops frames with a different boot epoch, which were sent before a
 restart. Edges deliver messages in order and without gaps (`node/transport/local_edge.py`).
 
+A frame without messages is valid: edges send one periodically as a keep-alive, to detect a lost connection.
+
 The edges are unbounded. Instead, settings limit the data in flight at each stage to 64 MiB. If too many commands are
 waiting, the kv-server rejects new commands. If too many writes are not yet durable, a leader rejects batches, and a
 follower ignores entries, which the leader resends. If too many entries are not yet applied, consensus stops delivering

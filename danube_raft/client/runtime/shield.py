@@ -84,6 +84,7 @@ def _run_in_shielded_thread(function: Callable[..., object], args: tuple[object,
         function(*args)
     finally:
         _shielded_thread_ids.discard(threading.get_ident())
+        # If gevent has patched `_thread`, this is a greenlet, and the hub belongs to the thread that started it.
         if not is_patched("_thread"):
             destroy_hub()
 
@@ -103,6 +104,7 @@ def prepare_cleanup(function: Callable[[], object]) -> Callable[[object], object
     The trigger executes no Python code. As the first call of an `except` or `finally` block, or as the callback of a
     weak reference, it therefore takes effect before any signal handler can run.
     """
+    # The trigger's argument becomes the default of `next`, so later calls do not raise StopIteration.
     return partial(next, starmap(_thread.start_new_thread, [(_run_in_shielded_thread, (function, ()))]))
 
 
@@ -154,6 +156,7 @@ class ThreadFinalizer:
 
 def release_in_thread_after_gc(owner: object, resource: object) -> None:
     """Keep `resource` alive as long as `owner`, then drop it in a thread, because its finalizers run Python code."""
+    # The call to `id` has no effect. The partial exists only to hold the reference.
     ThreadFinalizer(owner, partial(id, resource))
 
 

@@ -3,6 +3,9 @@
 It writes the size of the database (8 bytes, big-endian), the database and its SHA-256 to stdout. It creates no files,
 so it can be killed without cleanup. On failure it writes the reason to stderr.
 
+The size excludes the hash, which is part of etcd's format. `etcd/files/bolt_writer.py` appends the hash, `snapshot.py`
+reads it from the pipe, and `etcd/files/bolt_reader.py` verifies it in a saved file.
+
 The process holds an index of the file, not the state. It keeps the file open, because the node deletes old snapshots.
 It is the OOM killer's first choice, because a client can retry a save. It has the node's CPU priority, because a lower
 one would starve it on a saturated machine.

@@ -21,13 +21,14 @@ SHUTDOWN_GRACE_S = 5.0
 class EtcdDetector:
     """Queries addresses until it is closed. `descriptor` becomes readable once `etcd_address` is set.
 
-    That happens when etcd runs at more than `tolerated_count` addresses.
+    That happens when etcd runs at more than `tolerated_count` addresses. The count is 0 except after a restore from a
+    snapshot, whose conversion needs only a majority of the members (`restores.py`).
     """
 
     def __init__(
         self, addresses: Iterable[str], is_etcd_running: Callable[[str], bool], tolerated_count: int = 0
     ) -> None:
-        self._tolerated_count = tolerated_count
+        self._remaining_tolerance = tolerated_count
         self.etcd_address = ""
         self.descriptor = os.eventfd(0, os.EFD_CLOEXEC)
         self._is_etcd_running = is_etcd_running
@@ -52,8 +53,8 @@ class EtcdDetector:
                 first_response_at = query_started_at
             elif query_started_at - first_response_at >= SHUTDOWN_GRACE_S:
                 with self._descriptor_lock:
-                    self._tolerated_count -= 1
-                    if self._tolerated_count < 0 and not self._closing.is_set():
+                    self._remaining_tolerance -= 1
+                    if self._remaining_tolerance < 0 and not self._closing.is_set():
                         self.etcd_address = address
                         os.eventfd_write(self.descriptor, 1)
                 return

@@ -161,7 +161,10 @@ class QuerySocket:
         return tuple(replies)
 
     def send(self, messages: list[PeerQuery]) -> list[Any]:
-        """Send queries. Those that cannot be sent are dropped, since callers must tolerate lost replies anyway."""
+        """Send queries. Those that cannot be sent are dropped, since callers must tolerate lost replies anyway.
+
+        The loop expects a list of notifications about unsent messages, which is therefore always empty.
+        """
         for query in messages:
             address = query.address
             if is_ip_address(address):
@@ -186,6 +189,7 @@ class QuerySocket:
     def advance_time(self, interval_ms: int) -> None:
         """Close the connections that have been silent for too long."""
         for address, connection in list(self._connections.items()):
+            # The first interval of a silence is only partly silent. Comparing before adding makes up for that.
             if connection.silent_ms >= self._silence_timeout_ms:
                 self._disconnect(address)
             else:

@@ -36,7 +36,10 @@ def read_request_id(reply: memoryview) -> int:
 
 
 class ReplyDecoder:
-    """A large reply is first offered to `try_defer`, and is not decoded if that takes it."""
+    """A large reply is first offered to `try_defer`, and is not decoded if that takes it.
+
+    `decode` does not yield such a reply. `node_link.py` decodes it when it leaves the `ReplyQueue`.
+    """
 
     def __init__(self, watch_ids: Container[int], try_defer: Callable[[memoryview], bool]) -> None:
         self._watch_ids = watch_ids

@@ -47,6 +47,7 @@ class ReplyQueue:
     def record_loss(self, client_id: int | None) -> None:
         """Record that a client has cancelled a request. Its reply stays, and is cheap to deliver."""
         if replies := self._replies.items_by_client.get(client_id):
+            # With a single reply, there is nothing to reorder within the client. None lets new clients overtake others.
             self._lifo.record_loss(client_id if len(replies) > 1 else None)
 
     def has_replies_for(self, client_id: int | None) -> bool:

@@ -4,6 +4,9 @@ This module only decodes, so any error that it catches is caused by the sender's
 MessagePack, but contains something that no operation takes, is rejected under its own ID. Any other invalid item ends
 the body. The rest is dropped, because responding to each of a million stray bytes would block other clients.
 
+A body also ends after `body_max_requests` items. In both cases, the requests before that point are still returned.
+When `node/supervisor/outage_responder.py` has the client port, it splits bodies itself, with the same limit.
+
 No body makes the decoder allocate much more than the body's size, so maps are never decoded.
 """
 
