@@ -205,6 +205,12 @@ def test_client_packages_import_only_lower_layers(package, forbidden):
     assert [(path.name, name) for path in paths for name in _imported_modules(path) if name.startswith(prefixes)] == []
 
 
+def test_pings_do_not_import_the_choice_of_the_leader():
+    paths = sorted(ROOT.glob("danube_raft/node/consensus/pings/*.py"))
+    assert paths
+    assert_no_import(lambda path, module: module.startswith("danube_raft.node.consensus.leadership"), paths)
+
+
 def test_modules_have_no_import_cycles():
     TopologicalSorter({_module(path): _imported_modules(path) for path in SOURCES}).prepare()
 

@@ -495,7 +495,7 @@ class VoterState(NamedTuple):
     The remaining fields exist since 0.8.0. As the leader, the sender would commit within `commit_ms`; NEVER if it
     cannot lead. `best_ms` and `worst_ms` are the response times of `voter_ids`. `disk_wait_ms` is the age of its oldest
     write that awaits the disk, and `write_wait_ms` of its oldest that awaits a commit. `backoff_ms` is for the next
-    leader (`node/consensus/leadership/succession.py`).
+    leader (`node/consensus/leadership/backoff.py`).
     """
 
     time_ms: int

@@ -5,10 +5,8 @@ from itertools import combinations, product
 
 import pytest
 
-from danube_raft.node.consensus.leadership.leader_ranking import (
-    LeaderRanking,
-    commit_latency_ms,
-)
+from danube_raft.node.consensus.leadership.leader_ranking import LeaderRanking
+from danube_raft.node.consensus.pings.commit_latency import commit_latency_ms
 from danube_raft.wire.peer import VoterState
 from tests.raft.world import voters
 from tests.support.suite.seeds import series

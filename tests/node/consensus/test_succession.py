@@ -415,7 +415,7 @@ def test_separate_bursts_of_load_do_not_add_up():
 
 
 def test_separate_episodes_of_overdue_writes_do_not_add_up():
-    """Each episode outlasts the backoff and starts the rivals' timers. Only an outage's timers survive the gaps."""
+    """Each episode outlasts the backoff and yields evidence. Only the evidence of an outage survives the gaps."""
     peers = lead(bytes_per_ms=2_000)
     for _ in range(4):
         peers.bytes_per_ms, peers.reply_fields = 2_000, {}

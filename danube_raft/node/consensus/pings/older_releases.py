@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 from danube_raft.config import NEVER
 from danube_raft.node.consensus.collaborator import ConsensusState, MemberHandler
-from danube_raft.node.consensus.leadership.leader_ranking import MIN_GAIN_MS
+from danube_raft.node.consensus.pings.commit_latency import MIN_GAIN_MS
 from danube_raft.raft.core import Core
 from danube_raft.wire import features, peer
 
@@ -39,8 +39,11 @@ class OlderReleases:
             peer.LatencyReport: self._on_report,
         }
         self._state = state
-        self._deliver_ping, self._deliver_reply, self._on_urgency = on_ping, on_reply, on_urgency
+        self._deliver_ping = on_ping
+        self._deliver_reply = on_reply
+        self._on_urgency = on_urgency
         self._older_ids: set[int] = set()
+        """The nodes of 0.6.0 and 0.7.0."""
         self._echoing_ids: set[int] = set()
         """The nodes of 0.6.0."""
         self._reports: dict[int, tuple[int, peer.LatencyReport]] = {}
@@ -54,17 +57,26 @@ class OlderReleases:
         build_reply: Callable[[Core, int, int], peer.VoterState],
         now: int,
     ) -> None:
+        """Send a ping. A node of 0.6.0 or 0.7.0 also gets the messages with which its release measures the links."""
         state = self._state
-        state.send(node_id, peer.Ping(ping.state_time_ms, ping.padding) if node_id in self._echoing_ids else ping)
+        if node_id in self._echoing_ids:
+            state.send(node_id, peer.Ping(time_ms=ping.state_time_ms, padding=ping.padding))
+        else:
+            state.send(node_id, ping)
         if node_id not in self._older_ids:
             return
+
         own = build_reply(core, now, now)
         peer_ids = tuple([voter for voter in own.voter_ids if voter in state.pings])
-        best_ms, worst_ms, recent_ms = zip(*[state.pings[voter].times(now) for voter in peer_ids], strict=True)
-        if ping.is_urgent or (core.role == "leader" and max(own.disk_ms, own.write_wait_ms, *recent_ms) > MIN_GAIN_MS):
+        recent_ms = tuple([state.pings[voter].recent_ms(now) for voter in peer_ids])
+        is_slow_leader = core.role == "leader" and max(own.disk_ms, own.write_wait_ms, *recent_ms) > MIN_GAIN_MS
+        if ping.is_urgent or is_slow_leader:
             state.send(node_id, peer.MeasureLatency())
             self._on_urgency(now)
-        if self._recent_report(node_id, now) is not None:
+
+        is_peer_measuring = self._recent_report(node_id, now) is not None
+        if is_peer_measuring:
+            best_ms, worst_ms = zip(*[state.pings[voter].times(now) for voter in peer_ids], strict=True)
             # With this margin, a follower of 0.7.0 leaves the decision to a leader of this release.
             report = peer.LatencyReport(own.commit_ms, own.disk_ms, NEVER, peer_ids, recent_ms, worst_ms, best_ms)
             state.send(node_id, report)
@@ -78,14 +90,10 @@ class OlderReleases:
         return True
 
     def _on_voter_state(self, core: Core, header: peer.Header, reply: peer.VoterState, now: int) -> bool:
-        if reply.commit_ms < 0:
+        lacks_latencies = reply.commit_ms < 0
+        if lacks_latencies:
             self._older_ids.add(header.sender)
-            report = self._recent_report(header.sender, now) or _NO_REPORT
-            rows = [dict(zip(report.peer_ids, row, strict=True)) for row in (report.best_ms, report.worst_ms)]
-            best_ms, worst_ms = (tuple([row.get(voter, 0) for voter in reply.voter_ids if row]) for row in rows)
-            reply = reply._replace(
-                commit_ms=report.latency_ms, best_ms=best_ms, worst_ms=worst_ms, disk_wait_ms=report.disk_latency_ms
-            )
+            reply = _add_latencies(reply, self._recent_report(header.sender, now) or _NO_REPORT)
         elif len(reply.voter_ids) == len(reply.best_ms) == len(reply.worst_ms):
             self._older_ids.discard(header.sender)
         else:
@@ -105,17 +113,27 @@ class OlderReleases:
     def on_heartbeat_reply(self, core: Core, sender: int, sent_at: int, now: int) -> None:
         if self._state.feature_level < features.LATENCY_REPORTS:
             # Its links are unknown, so it replaces only a leader whose disk is frozen.
-            self._deliver_echo(core, sender, sent_at, 0 if core.disk.is_frozen(now) else NEVER, now)
+            commit_ms = 0 if core.disk.is_frozen(now) else NEVER
+            self._deliver_echo(core, sender, sent_at, commit_ms, now)
 
     def _deliver_echo(self, core: Core, sender: int, time_ms: int, commit_ms: int, now: int) -> None:
         """A leader adds the disks from the heartbeat replies. The state has no voters, which marks it as unknown."""
         disk_ms = 0
         if progress := core.leadership.peers.get(sender):
             disk_ms = progress.disk_latency_ms
-            commit_ms = (
-                commit_ms if commit_ms == NEVER else commit_ms + core.leadership.successor_disk_latency_ms(sender)
-            )
-        self._deliver_reply(core, sender, peer.VoterState(time_ms, False, disk_ms, (), (), (), commit_ms), now)
+            if commit_ms != NEVER:
+                commit_ms += core.leadership.successor_disk_latency_ms(sender)
+
+        reply = peer.VoterState(
+            time_ms=time_ms,
+            is_healthy=False,
+            disk_latency_ms=disk_ms,
+            voter_ids=(),
+            reached_ids=(),
+            counted_ids=(),
+            commit_ms=commit_ms,
+        )
+        self._deliver_reply(core, sender, reply, now)
 
     def _on_request(self, core: Core, header: peer.Header, request: peer.MeasureLatency, now: int) -> bool:  # noqa: ARG002
         self._reports[header.sender] = now, self._recent_report(header.sender, now) or _NO_REPORT
@@ -123,8 +141,9 @@ class OlderReleases:
         return True
 
     def _on_report(self, core: Core, header: peer.Header, report: peer.LatencyReport, now: int) -> bool:  # noqa: ARG002
-        rows = report.worst_ms, report.best_ms
-        if min(report.latency_ms, report.disk_latency_ms) < 0 or any(len(row) != len(report.peer_ids) for row in rows):
+        if report.latency_ms < 0 or report.disk_latency_ms < 0:
+            return False
+        if not len(report.peer_ids) == len(report.best_ms) == len(report.worst_ms):
             return False
         self._reports[header.sender] = now, report
         return True
@@ -132,3 +151,19 @@ class OlderReleases:
     def _recent_report(self, node_id: int, now: int) -> peer.LatencyReport | None:
         received_at, report = self._reports.get(node_id, (-NEVER, _NO_REPORT))
         return report if now - received_at < self._state.config.election_min_ms else None
+
+
+def _add_latencies(reply: peer.VoterState, report: peer.LatencyReport) -> peer.VoterState:
+    """Complete a reply of 0.7.0 with the figures of the same node's report."""
+
+    def order_by_voter(times_ms: tuple[int, ...]) -> tuple[int, ...]:
+        """Without a report of the links, the result is empty, which marks them as unknown."""
+        by_peer = dict(zip(report.peer_ids, times_ms, strict=True))
+        return tuple([by_peer.get(voter, 0) for voter in reply.voter_ids]) if by_peer else ()
+
+    return reply._replace(
+        commit_ms=report.latency_ms,
+        best_ms=order_by_voter(report.best_ms),
+        worst_ms=order_by_voter(report.worst_ms),
+        disk_wait_ms=report.disk_latency_ms,
+    )

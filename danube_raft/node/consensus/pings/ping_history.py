@@ -24,11 +24,10 @@ MIN_RESPONSE_LIMIT_MS = 2_000
 
 
 class LinkTimes(NamedTuple):
-    """The lowest and highest response time of the last `MAX_REPLIES` pings, and the highest of the last few."""
+    """The lowest and highest response time of the last `MAX_REPLIES` pings."""
 
     best_ms: int
     worst_ms: int
-    recent_ms: int
 
 
 class PingHistory:
@@ -36,9 +35,12 @@ class PingHistory:
 
     def __init__(self, config: Config) -> None:
         self._config = config
+        self._limit_ms = max(2 * config.election_max_ms, MIN_RESPONSE_LIMIT_MS)
+        """The response time of an unreachable peer."""
         self.reply: peer.VoterState | None = None
         """The reply to the newest ping."""
-        self.replied_at = self.disconnected_at = -NEVER
+        self.replied_at = -NEVER
+        self.disconnected_at = -NEVER
         self.response_ms: deque[int] = deque(maxlen=MAX_REPLIES)
         """Newest first."""
         self._pending_pings: deque[int] = deque()
@@ -59,29 +61,44 @@ class PingHistory:
     @property
     def has_lost_padding(self) -> bool:
         """Whether a much later ping has returned before the last padded ping."""
-        pings, delay_ms = self._pending_padded_pings, self._config.election_min_ms // 2
-        return bool(pings) and self.reply is not None and self.reply.time_ms >= pings[-1] + delay_ms
+        if not self._pending_padded_pings or self.reply is None:
+            return False
+        return self.reply.time_ms >= self._pending_padded_pings[-1] + self._config.election_min_ms // 2
 
     def record_reply(self, reply: peer.VoterState, now: int) -> None:
-        due_at, is_padded = reply.time_ms, reply.time_ms in self._pending_padded_pings
+        is_padded = reply.time_ms in self._pending_padded_pings
         pings = self._pending_padded_pings if is_padded else self._pending_pings
+        # The response time starts at the oldest ping without a reply, so that a lost ping counts as a delay.
+        due_at = reply.time_ms
         while pings and pings[0] <= reply.time_ms:
             due_at = min(due_at, pings.popleft())
+
         if is_padded:
             self._verified_at = reply.time_ms
         else:
             self.response_ms.appendleft(now - due_at)
         if self.reply is None or reply.time_ms >= self.reply.time_ms:
-            self.reply, self.replied_at = reply, now
+            self.reply = reply
+            self.replied_at = now
 
     def times(self, now: int) -> LinkTimes:
-        """A peer that persists no entries counts as unreachable."""
-        limit_ms, samples = max(2 * self._config.election_max_ms, MIN_RESPONSE_LIMIT_MS), self.response_ms or [0]
-        silent_ms = now - min((*islice(self._pending_pings, 1), *islice(self._pending_padded_pings, 1), now))
+        silent_ms = self._silent_ms(now)
+        best_ms = max(min(self.response_ms, default=0), silent_ms)
+        worst_ms = max(max(self.response_ms, default=0), silent_ms)
+        return LinkTimes(min(best_ms, self._limit_ms), min(worst_ms, self._limit_ms))
+
+    def recent_ms(self, now: int) -> int:
+        """The highest response time of the last `RECENT_REPLIES` pings."""
+        slowest_reply_ms = max(islice(self.response_ms, RECENT_REPLIES), default=0)
+        return min(max(slowest_reply_ms, self._silent_ms(now)), self._limit_ms)
+
+    def _silent_ms(self, now: int) -> int:
+        """The age of the oldest ping without a reply. A peer that persists no entries counts as unreachable."""
         if self.reply is not None and self.reply.disk_latency_ms < 0:
-            silent_ms = limit_ms
-        figures = min(samples), max(samples), max(islice(samples, RECENT_REPLIES))
-        return LinkTimes(*[min(max(each, silent_ms), limit_ms) for each in figures])
+            return self._limit_ms
+        oldest_ping_at = self._pending_pings[0] if self._pending_pings else now
+        oldest_padded_ping_at = self._pending_padded_pings[0] if self._pending_padded_pings else now
+        return now - min(oldest_ping_at, oldest_padded_ping_at, now)
 
     def is_reached(self, now: int) -> bool:
         """Whether the peer has replied to a recent ping on its current connection, and large packets reach it.

@@ -15,9 +15,9 @@ from statistics import median_high
 from danube_raft.config import NEVER
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.faults.spare_voters import SpareVoters
-from danube_raft.node.consensus.leadership.leader_ranking import commit_latency_ms
+from danube_raft.node.consensus.pings.commit_latency import commit_latency_ms
 from danube_raft.node.consensus.pings.older_releases import OlderReleases
-from danube_raft.node.consensus.pings.ping_history import PingHistory
+from danube_raft.node.consensus.pings.ping_history import LinkTimes, PingHistory
 from danube_raft.node.consensus.wait_tracker import WaitTracker
 from danube_raft.node.histogram import Histogram
 from danube_raft.raft.core import Core
@@ -29,6 +29,7 @@ URGENT_INTERVAL_MS = 150
 URGENT_ROUNDS = 20
 URGENT_ROUNDS_PER_PADDED_PING = 10
 ELECTION_TIMEOUTS_PER_PADDED_PING = 12
+_OWN_LINK = LinkTimes(best_ms=0, worst_ms=0)
 
 log = logging.getLogger("danube_raft.consensus")
 
@@ -51,12 +52,18 @@ class Pinger(Collaborator):
         self._uncommitted_entries = WaitTracker()
         self._usual_interval_ms = state.config.election_min_ms // 2
         self.urgent_interval_ms = max(state.config.heartbeat_ms, min(URGENT_INTERVAL_MS, self._usual_interval_ms // 3))
-        self._last_round_at = self._fast_until = -NEVER
-        self._next_round_at, self._round_deadline = 0, NEVER
-        """Between these times, a round waits for another reason to wake the process."""
-        self.max_sleep_ms = self.wake_deadline = NEVER
+        self._last_round_at = -NEVER
+        self._fast_until = -NEVER
+        """Until then, the rounds of pings follow each other at the urgent interval."""
+        self._next_round_at = 0
+        self._round_deadline = NEVER
+        """From `_next_round_at` until this time, a round waits for another reason to wake the process."""
+        self.max_sleep_ms = NEVER
         """A follower wakes if a heartbeat is missing, so that it can tell its own pauses from those of the leader."""
+        self.wake_deadline = NEVER
+        """`max_sleep_ms` after the last event-loop iteration."""
         self._is_urgent = False
+        """Whether the next round asks the other voters to ping more often too."""
         self._leading_since = NEVER
         self._unresponsive_ids: set[int] = set()
         self._heartbeat_round_trips = Histogram()
@@ -71,8 +78,11 @@ class Pinger(Collaborator):
         self._schedule_round(self._last_round_at + self.urgent_interval_ms, now)
 
     def _schedule_round(self, due_at: int, now: int) -> None:
-        if max(due_at, now) < self._round_deadline:
-            self._next_round_at = self._round_deadline = max(due_at, now)
+        """Bring the next round forward. It is never postponed."""
+        round_at = max(due_at, now)
+        if round_at < self._round_deadline:
+            self._next_round_at = round_at
+            self._round_deadline = round_at
             self._state.housekeeping_due_at = now
 
     def record_disconnect(self, node_id: int, now: int) -> None:
@@ -86,22 +96,26 @@ class Pinger(Collaborator):
 
     def configuration_changed(self, core: Core, configuration: Configuration, now: int) -> None:  # noqa: ARG002
         state = self._state
-        peer_ids = sorted(
-            {*[each.node_id for each in configuration.members], *configuration.outgoing} - {self._node_id}
-        )
+        member_ids = {member.node_id for member in configuration.members}
+        peer_ids = sorted({*member_ids, *configuration.outgoing} - {self._node_id})
         state.pings = {node_id: state.pings.get(node_id) or PingHistory(state.config) for node_id in peer_ids}
 
     # ---------------------------------------------------------------- pings
 
     def run_housekeeping(self, core: Core, now: int) -> None:
-        state, entries = self._state, self._uncommitted_entries
+        state = self._state
         if core.log.is_installing_snapshot:
             self._forwarded_batches.clear()
-        if core.leader_id and not core.passive and self._node_id in core.configuration.voters:
+
+        expects_commits = core.leader_id and not core.passive and self._node_id in core.configuration.voters
+        if expects_commits:
+            entries = self._uncommitted_entries
             entries.add(max(core.log.last_index, state.leader_commit_index), now)
             entries.complete(core.commit_index, now)
-            if max(entries.stall_ms(now), self._forwarded_batches.stall_ms(now)) > state.config.propose_retry_ms:
+            stall_ms = max(entries.stall_ms(now), self._forwarded_batches.stall_ms(now))
+            if stall_ms > state.config.propose_retry_ms:
                 self.mark_urgent(now)
+
         if now >= self._next_round_at:
             self._run_round(core, now)
 
@@ -109,23 +123,34 @@ class Pinger(Collaborator):
         return self._round_deadline
 
     def _run_round(self, core: Core, now: int) -> None:
-        state, due_at = self._state, min(now, self._round_deadline)
+        state = self._state
+        # A round that is late counts from its deadline, so that the response times include this process's pause.
+        due_at = min(now, self._round_deadline)
+
         self._last_round_at = now
         if now < self._fast_until:
-            self._next_round_at = self._round_deadline = now + self.urgent_interval_ms
+            self._next_round_at = now + self.urgent_interval_ms
+            self._round_deadline = self._next_round_at
             padding_interval_ms = URGENT_ROUNDS_PER_PADDED_PING * self.urgent_interval_ms
         else:
             self._next_round_at = now + self._usual_interval_ms
             self._round_deadline = self._next_round_at + 2 * state.config.heartbeat_ms
             padding_interval_ms = ELECTION_TIMEOUTS_PER_PADDED_PING * state.config.election_min_ms
-        if not (pinged_ids := self._pinged_ids(core)):
+
+        pinged_ids = self._pinged_ids(core)
+        if pinged_ids:
+            self.max_sleep_ms = state.config.heartbeat_ms + self.urgent_interval_ms // 3
+        else:
             self._round_deadline = NEVER
-        self.max_sleep_ms = state.config.heartbeat_ms + self.urgent_interval_ms // 3 if pinged_ids else NEVER
+            self.max_sleep_ms = NEVER
+
         for node_id in pinged_ids:
-            padding = peer.PADDING if state.pings[node_id].start_ping(due_at, padding_interval_ms) else b""
+            is_padded = state.pings[node_id].start_ping(due_at, padding_interval_ms)
+            padding = peer.PADDING if is_padded else b""
             ping = peer.Ping(peer.UNKNOWN_TIME, padding, due_at, self._is_urgent)
             self._older_releases.send_ping(core, node_id, ping, self.build_reply, now)
         self._is_urgent = False
+
         latencies_ms = [reply.disk_latency_ms for reply in self._spare_voters.recent_replies(now).values()]
         core.disk.record_peer_latencies([each for each in latencies_ms if each >= 0], len(core.configuration.voters))
         self._track_unresponsive_voters(core, now)
@@ -143,18 +168,17 @@ class Pinger(Collaborator):
         self._state.send(sender, self.build_reply(core, ping.state_time_ms, now))
 
     def build_reply(self, core: Core, ping_time_ms: int, now: int) -> peer.VoterState:
-        reply, pings = self._spare_voters.build_reply(core, ping_time_ms, now), self._state.pings
-        times = [pings[node_id].times(now) if node_id in pings else (0, 0) for node_id in reply.voter_ids]
-        best_ms, worst_ms = tuple([each[0] for each in times]), tuple([each[1] for each in times])
+        reply = self._spare_voters.build_reply(core, ping_time_ms, now)
+        pings = self._state.pings
+        times = [pings[node_id].times(now) if node_id in pings else _OWN_LINK for node_id in reply.voter_ids]
+        best_ms = tuple([each.best_ms for each in times])
+        worst_ms = tuple([each.worst_ms for each in times])
+
         commit_ms = NEVER
         if core.can_campaign and not core.low_space:
-            disk_ms = {node_id: history.reply.disk_ms for node_id, history in pings.items() if history.reply}
             link_ms = dict(zip(reply.voter_ids, worst_ms, strict=True))
-            # The election needs this node's own disk, whichever quorum is the fastest.
-            commit_ms = max(core.disk.latency_ms(now), commit_latency_ms(core.configuration, link_ms, disk_ms))
-            # If all nodes are starved, the leader notices that sooner than the pings of this node do.
-            has_paused = now - self._state.resumed_at < self._state.config.election_min_ms
-            commit_ms = max(commit_ms, now - self.wake_deadline, has_paused * self._state.pause_ms)
+            commit_ms = self._estimate_commit_ms(core, link_ms, now)
+
         return reply._replace(
             commit_ms=commit_ms,
             best_ms=best_ms,
@@ -164,6 +188,20 @@ class Pinger(Collaborator):
             backoff_ms=self._state.successor_backoff_ms,
         )
 
+    def _estimate_commit_ms(self, core: Core, link_ms: dict[int, int], now: int) -> int:
+        """The commit latency that this node would have as the leader."""
+        state = self._state
+        disk_ms = {node_id: history.reply.disk_ms for node_id, history in state.pings.items() if history.reply}
+        quorum_ms = commit_latency_ms(core.configuration, link_ms, disk_ms)
+        # The election needs this node's own disk, whichever quorum is the fastest.
+        own_disk_ms = core.disk.latency_ms(now)
+
+        # If all nodes are starved, the leader notices that sooner than the pings of this node do.
+        current_pause_ms = now - self.wake_deadline
+        has_paused = now - state.resumed_at < state.config.election_min_ms
+        recent_pause_ms = state.pause_ms if has_paused else 0
+        return max(quorum_ms, own_disk_ms, current_pause_ms, recent_pause_ms)
+
     def write_wait_ms(self, core: Core, now: int) -> int:
         """The age of the oldest write whose commit this node awaits."""
         self._uncommitted_entries.complete(core.commit_index, now)
@@ -171,17 +209,20 @@ class Pinger(Collaborator):
 
     def _on_reply(self, core: Core, sender: int, reply: peer.VoterState, now: int) -> None:
         history = self._state.pings.get(sender)
-        if history is not None and reply.time_ms <= now:
-            history.record_reply(reply, now)
-            if history.has_lost_padding:
-                self._schedule_round(self._last_round_at + 1, now)
-            if sender == core.leader_id:
-                self._state.successor_backoff_ms = reply.backoff_ms
+        if history is None or reply.time_ms > now:
+            return
+        history.record_reply(reply, now)
+        if history.has_lost_padding:
+            self._schedule_round(self._last_round_at + 1, now)
+        if sender == core.leader_id:
+            self._state.successor_backoff_ms = reply.backoff_ms
 
     def _on_heartbeat_reply(self, core: Core, header: peer.Header, reply: peer.HeartbeatReply, now: int) -> None:
-        round_trip_ms = max(0, core.cluster_time(now) - reply.time_ms) if reply.time_ms else 0
+        round_trip_ms = 0
         if reply.time_ms:
+            round_trip_ms = max(0, core.cluster_time(now) - reply.time_ms)
             self._heartbeat_round_trips.observe(round_trip_ms * 1_000_000)
+
         if header.sender in core.configuration.voters:
             self._older_releases.on_heartbeat_reply(core, header.sender, now - round_trip_ms, now)
         elif header.sender in self._state.pings:
@@ -191,9 +232,12 @@ class Pinger(Collaborator):
     # ---------------------------------------------------------------- reports
 
     def _track_unresponsive_voters(self, core: Core, now: int) -> None:
-        pings, limit_ms = self._state.pings, self._state.config.election_max_ms
-        voter_ids = pings.keys() & core.configuration.voters if now - self._leading_since > limit_ms else set()
+        pings = self._state.pings
+        limit_ms = self._state.config.election_max_ms
+        has_led_long_enough = now - self._leading_since > limit_ms
+        voter_ids = pings.keys() & core.configuration.voters if has_led_long_enough else set()
         unresponsive_ids = {node_id for node_id in voter_ids if pings[node_id].times(now).best_ms > limit_ms}
+
         for node_id in sorted(unresponsive_ids - self._unresponsive_ids):
             log.warning(
                 "%s does not respond to this leader's pings; unless it is stopped or its disk is full, check the "
