@@ -55,7 +55,9 @@ def tick_candidate(state: RaftState) -> None:
     if state.disk.is_frozen(state.now):
         state.election_at = state.now + state.random_election_backoff_ms()
         return
-    if state.role == CANDIDATE and False not in state.votes.values():
+
+    was_rejected = False in state.votes.values()
+    if state.role == CANDIDATE and not was_rejected:
         state.timed_out_elections += 1
     become_pre_candidate(state)
 
@@ -66,8 +68,10 @@ def on_vote_durable(state: RaftState) -> None:
     if state.leader_id:
         return
     # One long stall says little about the next fsync, so the limit grows with the terms that have had no leader.
-    max_wait_ms = state.config.election_max_ms << min(max(state.term - state.log.last_term - 1, 0), 8)
+    leaderless_term_count = max(state.term - state.log.last_term - 1, 0)
+    max_wait_ms = state.config.election_max_ms << min(leaderless_term_count, 8)
     state.vote_settles_at = state.now + min(2 * state.disk.latency_ms(state.now), max_wait_ms)
+
     if state.role == CANDIDATE:
         state.votes[state.node_id] = True
         backoff_ms = state.random_election_backoff_ms() << min(state.timed_out_elections, 8)

@@ -25,7 +25,8 @@ class ClusterClock:
     def __init__(self, time_ms: int, max_read_gap_ms: int) -> None:
         self.time_ms = time_ms
         self._max_read_gap_ms = max_read_gap_ms
-        self._is_running = self.is_paused = False
+        self._is_running = False
+        self.is_paused = False
         self._last_read_at = 0
         self._term = 0
         """Term of the leader that `time_ms` is from."""
@@ -41,7 +42,8 @@ class ClusterClock:
         """Start the clock: this node leads `term`, with a log that ends with stamp `last_stamp_ms`."""
         self._term = term
         self.time_ms = max(self.time_ms, last_stamp_ms)
-        self._is_running, self.is_paused = True, False
+        self._is_running = True
+        self.is_paused = False
         self._last_read_at = now
 
     def stop(self) -> None:

@@ -94,7 +94,11 @@ class Core:
         assert state.log.last_index == 0, "only an empty log is bootstrapped"
         state.set_hard_state(max(state.term, 1), state.vote)
         payload = pack_configuration(configuration)
-        state.append(Entry(1, 1, KIND_CONFIGURATION, 0, wall_ms, NO_ORIGIN, payload))
+        state.append(
+            Entry(
+                index=1, term=1, kind=KIND_CONFIGURATION, stamp_ms=0, wall_ms=wall_ms, origin=NO_ORIGIN, payload=payload
+            )
+        )
         # This cluster has never had a leader, so there is none to wait for.
         state.election_at = state.now + state.random_election_backoff_ms()
         candidate.campaign_if_sole_voter(state)
@@ -106,12 +110,15 @@ class Core:
         message_type = type(message)
         if message_type not in RAFT_MESSAGES or header.receiver != state.node_id or header.sender == state.node_id:
             return
+
         if header.term > state.term:
             adopt_term(state, header, message)
         if message_type in COUNTED_REPLIES:
             receiver_nonce = message.receiver_nonce  # type: ignore[union-attr]  # faster than `isinstance`
-            if receiver_nonce != state.boot_nonce and 0 not in (receiver_nonce, state.boot_nonce):
+            is_for_another_boot = receiver_nonce != state.boot_nonce and 0 not in (receiver_nonce, state.boot_nonce)
+            if is_for_another_boot:
                 return
+
         # The two pre-vote messages are about the next term, which no node has entered yet.
         if header.term == state.term or message_type in (peer.RequestPreVote, peer.PreVoteReply):
             MESSAGE_HANDLERS[state.role][message_type](state, header, message)
@@ -182,7 +189,8 @@ class Core:
         state = self._state
         state.advance_time(now)
         if state.role == LEADER:
-            leader.read_index(state, read_id, read_id[ORIGIN_NODE_ID] if requester_term == state.term else 0)
+            same_term_requester_id = read_id[ORIGIN_NODE_ID] if requester_term == state.term else 0
+            leader.read_index(state, read_id, same_term_requester_id)
         elif state.passive and self.membership.was_always_sole_voter:
             # No other node can lead, and this one commits nothing more.
             state.read_results.append((read_id, state.commit_index))
@@ -197,6 +205,7 @@ class Core:
         if state.pending_snapshot is not None:
             state.finish_install(write_seq)
         state.log.evict(state.writes.durable_index, state.delivery.delivered_index)
+
         if 0 < state.pending_vote_seq <= write_seq:
             candidate.on_vote_durable(state)
         if state.role == LEADER:
@@ -305,31 +314,44 @@ class Core:
         state = self._state
         if state.leader_state is not None:
             leader.flush(state)
+
         log = state.log
         write = None
         if state.writes.is_dirty and not state.passive:
             write = state.writes.issue_write(state.now, log.last_index)
+
         committed_entries: tuple[Entry, ...] = ()
         # While a snapshot is being installed, deliver no more entries of the log that it replaces.
         if state.delivery.delivered_index < state.commit_index and state.pending_snapshot is None:
             committed_entries = state.delivery.next_entries(state.commit_index, log)
-        messages, state.messages = state.messages, []
-        read_results, state.read_results = state.read_results, []
-        log_reads, log.read_requests = log.read_requests, []
+
+        messages = state.messages
+        state.messages = []
+        read_results = state.read_results
+        state.read_results = []
+        lost_acks = tuple(state.lost_acks)
+        state.lost_acks = []
+
+        log_reads = log.read_requests
+        log.read_requests = []
         if log_reads and state.config.read_log_max_bytes >= MIB:
             min_bytes = min(READ_BYTES_PER_FSYNC_MS * state.disk.latency_ms(state.now), state.config.inflight_max_bytes)
             log_reads = [read._replace(max_bytes=max(read.max_bytes, min_bytes)) for read in log_reads]
-        lost_acks, state.lost_acks = tuple(state.lost_acks), []
+
         role_update = None
         is_member = state.membership.has_member(state.node_id)
-        if self._reported_role != (current_role := (state.role, state.term, state.leader_id, is_member)):
+        current_role = (state.role, state.term, state.leader_id, is_member)
+        if self._reported_role != current_role:
             self._reported_role = current_role
             role_update = local.Role(
                 state.role, state.term, state.leader_id, state.clock.time_ms, state.now, state.commit_index, is_member
             )
+
         new_configuration = None
         if self._reported_configuration is not state.membership.configuration:
-            self._reported_configuration = new_configuration = state.membership.configuration
+            new_configuration = state.membership.configuration
+            self._reported_configuration = new_configuration
+
         # Check before anything leaves this node.
         self._invariants.check(state)
         return Output(
@@ -396,20 +418,29 @@ class Invariants:
     """
 
     def __init__(self) -> None:
-        self._term = self._commit_index = self._applied_index = 0
+        self._term = 0
+        self._commit_index = 0
+        self._applied_index = 0
         self._previous_durable_position = (0, 0)
+        """The number of truncations and the durable index, as of the last check."""
 
     def check(self, state: RaftState) -> None:
         """Raise AssertionError if an invariant is violated, because continuing could spread the corruption."""
-        log, delivery = state.log, state.delivery
-        commit_index, durable_index = state.commit_index, state.writes.durable_index
+        log = state.log
+        delivery = state.delivery
+        commit_index = state.commit_index
+        durable_index = state.writes.durable_index
         applied_index = delivery.applied_index
         assert log.purged_index <= applied_index <= delivery.delivered_index <= commit_index <= log.last_index
         assert log.purged_index <= log.first_cached_index - 1 <= durable_index <= log.last_index
+
         assert self._term <= state.term, "the term never decreases"
         assert self._commit_index <= commit_index, "the commit index never decreases"
         assert self._applied_index <= applied_index, "the applied index never decreases"
-        self._term, self._commit_index, self._applied_index = state.term, commit_index, applied_index
+        self._term = state.term
+        self._commit_index = commit_index
+        self._applied_index = applied_index
+
         durable_position = (log.truncation_count, durable_index)
         assert self._previous_durable_position <= durable_position, "the durable index decreases only by truncation"
         self._previous_durable_position = durable_position

@@ -61,7 +61,8 @@ class Delivery:
             # The state machine skips these entries and never reports them as applied. Return their credit.
             self.advance_applied_index(index)
             return
-        self.delivered_index = self.applied_index = index
+        self.delivered_index = index
+        self.applied_index = index
         self._unapplied_sizes.clear()
         self._unapplied_bytes = 0
         self._prefetched_entries.clear()
@@ -86,6 +87,7 @@ class Delivery:
             size = len(entry.payload) + ENTRY_OVERHEAD_BYTES
             if self._unapplied_sizes and self._unapplied_bytes + size > self._max_unapplied_bytes:
                 break
+
             if prefetched:
                 prefetched.popleft()
             index += 1
@@ -93,5 +95,6 @@ class Delivery:
             self._unapplied_sizes.append(EntrySize(index, size))
             self._unapplied_bytes += size
             entries.append(entry)
+
         self.delivered_index = index
         return tuple(entries)

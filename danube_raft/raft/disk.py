@@ -33,7 +33,8 @@ class Disk:
         self._test_sent_at = now
 
     def finish_test(self, now: int) -> None:
-        self._last_test, self._test_sent_at = (now, now - self._test_sent_at), NEVER
+        self._last_test = (now, now - self._test_sent_at)
+        self._test_sent_at = NEVER
 
     def record_peer_latencies(self, latencies_ms: list[int], voter_count: int) -> None:
         """Record the `last_latency_ms` of the other voters."""
@@ -43,12 +44,14 @@ class Disk:
     @property
     def last_latency_ms(self) -> int:
         """The duration of the last completed write."""
-        return max(self._writes.last_write, self._last_test)[1]
+        _, duration_ms = max(self._writes.last_write, self._last_test)
+        return duration_ms
 
     def pending_ms(self, now: int) -> int:
         """The age of the oldest pending write, or 0."""
         inflight = self._writes.inflight
-        return now - min(self._test_sent_at, inflight[0].issued_at if inflight else now)
+        oldest_write_at = inflight[0].issued_at if inflight else now
+        return now - min(self._test_sent_at, oldest_write_at)
 
     def latency_ms(self, now: int) -> int:
         """The duration of the last or the oldest pending write, whichever is longer."""
@@ -57,13 +60,18 @@ class Disk:
     def stall_ms(self, now: int) -> int:
         """For how long the disk has completed no write, although one was due."""
         inflight = self._writes.inflight
-        due_at = min(self._test_sent_at, inflight[0].due_at if inflight else now)
-        return max(0, now - max(due_at, self._writes.last_write[0], self._last_test[0]))
+        write_due_at = inflight[0].due_at if inflight else now
+        due_at = min(self._test_sent_at, write_due_at)
+        last_write_at, _ = self._writes.last_write
+        last_test_at, _ = self._last_test
+        return max(0, now - max(due_at, last_write_at, last_test_at))
 
     def idle_ms(self, now: int) -> int:
         """For how long the disk has had nothing to write."""
-        is_busy = self._writes.inflight or self._test_sent_at != NEVER
-        return 0 if is_busy else now - max(self._writes.last_write, self._last_test)[0]
+        if self._writes.inflight or self._test_sent_at != NEVER:
+            return 0
+        completed_at, _ = max(self._writes.last_write, self._last_test)
+        return now - completed_at
 
     @property
     def limit_ms(self) -> int:
@@ -72,7 +80,8 @@ class Disk:
         It grows with the latency of the fastest other voter, so that equally slow disks are no fault. Only completed
         writes raise it, so that equally frozen disks are.
         """
-        return self._limit_beside(self.last_latency_ms if self._peer_latency_ms is None else self._peer_latency_ms)
+        usual_ms = self.last_latency_ms if self._peer_latency_ms is None else self._peer_latency_ms
+        return self._limit_beside(usual_ms)
 
     def _limit_beside(self, usual_ms: int) -> int:
         return max(self._config.election_max_ms, MIN_DISK_LATENCY_RATIO * usual_ms)

@@ -102,7 +102,8 @@ def adopt_term(state: RaftState, header: peer.Header, message: peer.Message) -> 
     if isinstance(message, peer.RequestVote) and message.is_takeover and state.role == LEADER:
         # This node has the longest log, and must not use it to win back the leadership if the sender loses.
         state.last_transfer = LeadershipTransfer(header.sender, state.now, peer.TAKEOVER)
-    state.become_follower(header.term, header.sender if isinstance(message, _LEADER_MESSAGES) else 0)
+    leader_id = header.sender if isinstance(message, _LEADER_MESSAGES) else 0
+    state.become_follower(header.term, leader_id)
 
 
 def reject_stale_term(state: RaftState, header: peer.Header, message: peer.Message) -> None:
@@ -110,6 +111,10 @@ def reject_stale_term(state: RaftState, header: peer.Header, message: peer.Messa
     if isinstance(message, peer.RequestVote):
         state.send(header.sender, peer.VoteReply(False))
     elif isinstance(message, peer.AppendEntries):
-        state.send(header.sender, peer.AppendReply(False, message.prev_index, 0, 0, False))
+        rejection = peer.AppendReply(
+            success=False, match_index=message.prev_index, hint_index=0, hint_term=0, counted=False
+        )
+        state.send(header.sender, rejection)
     elif isinstance(message, peer.Heartbeat):
-        state.send(header.sender, state.piggyback.fill_for_outsider(peer.HeartbeatReply(message.round, 0, 0, False)))
+        reply = peer.HeartbeatReply(round=message.round, match_index=0, match_term=0, counted=False)
+        state.send(header.sender, state.piggyback.fill_for_outsider(reply))

@@ -38,7 +38,8 @@ MAX_PENDING_WRITES = 24_576
 
 def is_using_reserve(state: RaftState) -> bool:
     """Whether this node is so far ahead of its disk that it will soon receive no more entries (`progress.py`)."""
-    writes, config = state.writes, state.config
+    writes = state.writes
+    config = state.config
     return (
         writes.unacked_bytes >= min(config.inflight_max_bytes, config.unacked_write_max_bytes / RESERVE_FACTOR)
         or len(writes.inflight) >= MAX_PENDING_WRITES / RESERVE_FACTOR
@@ -53,24 +54,32 @@ def on_append_entries(state: RaftState, header: peer.Header, message: peer.Appen
     state.record_leader_contact(header.sender, message.commit_index, message.time_ms)
     if state.pending_snapshot is not None or state.writes.unacked_bytes >= state.config.unacked_write_max_bytes:
         return
-    prev_index, entries = message.prev_index, message.entries
+
+    prev_index = message.prev_index
+    entries = message.entries
     if prev_index <= state.commit_index:
         already_committed_count = state.commit_index - prev_index
         _check_committed_term(state, header.sender, prev_index, message.prev_term)
         for entry in entries[:already_committed_count]:
             _check_committed_term(state, header.sender, entry.index, entry.term)
-        prev_index, entries = state.commit_index, entries[already_committed_count:]
+        prev_index = state.commit_index
+        entries = entries[already_committed_count:]
     elif not state.log.matches(prev_index, message.prev_term):
         _reject_append(state, header, message)
         return
+
     if state.passive:
         _match_entries_without_append(state, prev_index, entries)
         state.commit_to(min(message.commit_index, state.verified_index))
         return
+
     # Acknowledge only what this message covers. Committed entries after it are not yet compared with the
     # leader's log.
     last_index = message.prev_index + len(message.entries)
-    should_ack = bool(message.entries) or last_index > state.verified_index or message.attempt > state.accepted_attempt
+    is_new_match = last_index > state.verified_index
+    is_new_attempt = message.attempt > state.accepted_attempt
+    should_ack = bool(message.entries) or is_new_match or is_new_attempt
+
     state.accepted_attempt = message.attempt
     _append_entries(state, entries)
     state.verified_index = max(state.verified_index, last_index)
@@ -78,7 +87,9 @@ def on_append_entries(state: RaftState, header: peer.Header, message: peer.Appen
     if message.offer_index > state.offer_index:
         state.offer_index = message.offer_index
         commit_offer.commit_offered_entries(state)
+
     if should_ack:
+        # A successful and counted reply, without a hint. Keywords would slow down every write.
         state.send_when_durable(header.sender, peer.AppendReply(True, last_index, 0, 0, True, header.boot_nonce))
 
 
@@ -86,6 +97,7 @@ def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat)
     """Confirm the leader of this term, and report how far this log is known to match."""
     state.record_leader_contact(header.sender, message.commit_index, message.time_ms)
     state.commit_to(min(message.commit_index, state.verified_index))
+
     match_index = min(state.verified_index, state.writes.durable_index)
     has_receipt = state.verified_index > match_index and len(state.writes.inflight) < MAX_PENDING_WRITES
     reply = peer.HeartbeatReply(
@@ -109,9 +121,16 @@ def follow_unverified(state: RaftState, header: peer.Header, message: peer.Appen
     state.forget_leader_log()
     state.record_leader_contact(leader_id, 0, message.time_ms)
     if isinstance(message, peer.Heartbeat):
-        reply = peer.HeartbeatReply(message.round, 0, 0, not state.passive, state.low_space, message.time_ms)
-        latency_ms = state.disk.latency_ms(state.now)
-        reply = reply._replace(disk_latency_ms=latency_ms, receiver_nonce=header.boot_nonce)
+        reply = peer.HeartbeatReply(
+            round=message.round,
+            match_index=0,
+            match_term=0,
+            counted=not state.passive,
+            low_space=state.low_space,
+            time_ms=message.time_ms,
+            disk_latency_ms=state.disk.latency_ms(state.now),
+            receiver_nonce=header.boot_nonce,
+        )
         state.send(leader_id, state.piggyback.fill_for_outsider(reply))
 
 
@@ -141,10 +160,16 @@ def _reject_append(state: RaftState, header: peer.Header, message: peer.AppendEn
     log = state.log
     hint_index = log.find_conflict_by_term(message.prev_index, message.prev_term)
     hint_index = max(hint_index, state.commit_index)
-    counts_for_quorum = not state.passive
-    hint_term = log.term(hint_index)
-    reply = peer.AppendReply(False, message.prev_index, hint_index, hint_term, counts_for_quorum, header.boot_nonce)
-    state.send(header.sender, reply._replace(attempt=message.attempt))
+    reply = peer.AppendReply(
+        success=False,
+        match_index=message.prev_index,
+        hint_index=hint_index,
+        hint_term=log.term(hint_index),
+        counted=not state.passive,
+        receiver_nonce=header.boot_nonce,
+        attempt=message.attempt,
+    )
+    state.send(header.sender, reply)
 
 
 def _check_committed_term(state: RaftState, leader_id: int, index: int, term: int) -> None:
@@ -171,6 +196,7 @@ def on_request_vote(state: RaftState, header: peer.Header, message: peer.Request
             # The leader has left, and its target may be unable to win, so do not wait for an election timeout.
             state.election_at = min(state.election_at, state.now + state.random_election_backoff_ms())
         return
+
     if state.vote == 0:
         # A pre-vote that is still in flight must not make this node abandon the term in which it votes.
         state.become_follower(state.term, 0)

@@ -49,7 +49,10 @@ def become_leader(state: RaftState) -> None:
     state.role = LEADER
     state.leader_id = state.node_id
     state.election_at = NEVER
-    state.timed_out_elections, state.vote_settles_at, state.last_transfer = 0, 0, None
+    state.timed_out_elections = 0
+    state.vote_settles_at = 0
+    state.last_transfer = None
+
     term_start_index = state.log.last_index + 1
     peer_ids = state.membership.peer_ids(state.node_id)
     # The AppendEntries with the no-op announces this leader, so the first heartbeat can wait.
@@ -57,9 +60,11 @@ def become_leader(state: RaftState) -> None:
     state.leader_state = LeaderState(
         peer_ids, term_start_index, state.config.waiting_max_commands, state.now, heartbeat_at
     )
+
     state.clock.start(state.term, state.last_stamp_ms, state.now)
     # The nonce makes the entry unique, even if a reverted disk has caused a second election in this term.
-    state.append_as_leader(KIND_NOOP, state.boot_nonce.to_bytes(8) if state.boot_nonce else b"", 0)
+    payload = state.boot_nonce.to_bytes(8) if state.boot_nonce else b""
+    state.append_as_leader(KIND_NOOP, payload, wall_ms=0)
 
 
 # ---------------------------------------------------------------- inputs
@@ -71,6 +76,7 @@ def propose(state: RaftState, origin: tuple[int, int, int], payload: bytes, wall
     pending_transfer = state.as_leader.transfer
     if pending_transfer is not None:
         return Rejection(transfer.TRANSFERRING, pending_transfer.target)
+
     # A large entry may overshoot a window. Under a steady load it would otherwise never fit.
     size = min(len(payload) + ENTRY_OVERHEAD_BYTES, LARGE_ENTRY_BYTES)
     uncommitted_bytes = state.uncommitted.size_bytes
@@ -79,6 +85,7 @@ def propose(state: RaftState, origin: tuple[int, int, int], payload: bytes, wall
     unacked_bytes = state.writes.unacked_bytes
     if unacked_bytes and unacked_bytes + size > config.unacked_write_max_bytes:
         return OVERLOADED
+
     state.append_as_leader(KIND_BATCH, payload, wall_ms, origin)
     _record_awaited_index(state.as_leader, origin[ORIGIN_NODE_ID], state.log.last_index)
     return None
@@ -89,12 +96,14 @@ def read_index(state: RaftState, read_id: ReadId, same_term_requester_id: int) -
 
     `same_term_requester_id` is a node that was in this term after the read arrived, or 0.
     """
-    leader_state, membership = state.as_leader, state.membership
-    if (
+    leader_state = state.as_leader
+    membership = state.membership
+    is_confirmed = (
         same_term_requester_id
         and state.commit_index >= leader_state.term_start_index
         and quorum.quorum_value(membership.voters, membership.outgoing, {state.node_id: 1, same_term_requester_id: 1})
-    ):
+    )
+    if is_confirmed:
         _complete_read(state, leader_state, read_id, commit_offer.min_read_index(state))
     elif not leader_state.reads.add(read_id):
         state.read_results.append((read_id, NOT_LEADER))
@@ -113,6 +122,7 @@ def tick(state: RaftState) -> None:
     if state.now - last_quorum_contact_at(state) > state.config.election_max_ms:
         state.become_follower(state.term, 0)
         return
+
     _pause_clock_while_nothing_commits(state, leader_state)
     # ReadIndex rounds do not postpone this timer. Otherwise a partitioned leader would never step down under a steady
     # read load.
@@ -125,9 +135,11 @@ def tick(state: RaftState) -> None:
 def _pause_clock_while_nothing_commits(state: RaftState, leader_state: LeaderState) -> None:
     """No client can renew its lease then, whether the cause is the disks or the network."""
     if state.commit_index != leader_state.blocked_commit_index:
-        leader_state.blocked_commit_index = state.commit_index if state.commit_index < state.log.last_index else -1
+        are_entries_waiting = state.commit_index < state.log.last_index
+        leader_state.blocked_commit_index = state.commit_index if are_entries_waiting else -1
         leader_state.commit_blocked_at = state.now
-    state.clock.is_paused = state.now - leader_state.commit_blocked_at > state.config.election_min_ms // 2
+    blocked_ms = state.now - leader_state.commit_blocked_at
+    state.clock.is_paused = blocked_ms > state.config.election_min_ms // 2
 
 
 def advance_commit(state: RaftState) -> None:
@@ -151,14 +163,17 @@ def is_waiting_for_peers(state: RaftState) -> bool:
     False while a log read is pending, because a peer may be waiting for those entries, and while a pending write would
     allow a commit offer.
     """
-    writes, last_index = state.writes, state.log.last_index
+    writes = state.writes
+    last_index = state.log.last_index
     if not writes.inflight or writes.held_messages or state.log.inflight_reads:
         return False
+
     for peer_id, progress in state.as_leader.peers.items():
-        if progress.awaited_index > writes.durable_index and (
-            commit_offer.offerable_index(state, peer_id, progress.next_index - 1, last_index) > writes.durable_index
-        ):
-            return False
+        if progress.awaited_index > writes.durable_index:
+            offer_after_write = commit_offer.offerable_index(state, peer_id, progress.next_index - 1, last_index)
+            if offer_after_write > writes.durable_index:
+                return False
+
     return writes.durable_index >= state.commit_index and _quorum_index(state, last_index) <= state.commit_index
 
 
@@ -206,7 +221,9 @@ def on_heartbeat_reply(state: RaftState, header: peer.Header, message: peer.Hear
     _record_peer_liveness(state, progress, message.counted)
     if message.counted:
         progress.read_round = max(progress.read_round, message.round)
-    progress.low_space, progress.disk_latency_ms = message.low_space, message.disk_latency_ms
+    progress.low_space = message.low_space
+    progress.disk_latency_ms = message.disk_latency_ms
+
     if message.match_index < state.log.purged_index or state.log.matches(message.match_index, message.match_term):
         _handle_ack(state, progress, message.match_index, message.counted)
         if message.counted and 0 < message.received_index <= state.log.last_index:
@@ -215,6 +232,7 @@ def on_heartbeat_reply(state: RaftState, header: peer.Header, message: peer.Hear
         # The peer has verified an entry that this leader does not have. It will detect the conflict in the
         # next entries that it receives, and stop.
         progress.discard_acks()
+
     if state.now - progress.probed_at < state.config.heartbeat_ms // 2:
         return
     progress.paused = False
@@ -255,7 +273,9 @@ def _handle_rejection(state: RaftState, sender: int, progress: PeerProgress, mes
         is_stale = rejected_index <= progress.match_index
     else:
         is_stale = progress.state != PROBE or rejected_index != progress.next_index - 1
-    if progress.state != SNAPSHOT and rejected_index == progress.match_index == progress.next_index - 1:
+
+    rejects_acked_entry = rejected_index == progress.match_index == progress.next_index - 1
+    if progress.state != SNAPSHOT and rejects_acked_entry:
         # The peer rejects an entry that it had acknowledged, so its disk has lost the entry. The peer may not have
         # detected this, because its durable mark trails the log by a few ms. If the rejection is merely stale, the next
         # ack restores the match index. Entries that were committed with the lost acks stay committed.
@@ -263,9 +283,11 @@ def _handle_rejection(state: RaftState, sender: int, progress: PeerProgress, mes
         progress.discard_acks()
     elif is_stale:
         return
+
     log = state.log
     index = log.find_conflict_by_term(max(message.hint_index, log.purged_index), message.hint_term)
-    if message.hint_index < log.purged_index or log.term(index) > message.hint_term:
+    is_shared_entry_purged = message.hint_index < log.purged_index or log.term(index) > message.hint_term
+    if is_shared_entry_purged:
         progress.become_snapshot()
     else:
         progress.become_probe(index + 1)
@@ -279,45 +301,47 @@ def flush(state: RaftState) -> None:
     leader_state = state.as_leader
     if leader_state.has_pending_change:
         membership_change.advance(state, leader_state)
-    last_index, commit_index = state.log.last_index, state.commit_index
-    deferred_send_deadline, leader_state.flush_deferred_at = leader_state.flush_deferred_at, NEVER
-    is_deferred_send_due = state.now >= deferred_send_deadline
+    last_index = state.log.last_index
+    commit_index = state.commit_index
+
+    # Each step below that defers a message sets the timer again. A deadline that is still ahead is not postponed.
+    is_deferred_send_due = state.now >= leader_state.flush_deferred_at
+    defer_until = state.now + MAX_SEND_DELAY_MS
+    if state.now < leader_state.flush_deferred_at < defer_until:
+        defer_until = leader_state.flush_deferred_at
+    leader_state.flush_deferred_at = NEVER
+
     if leader_state.reads.pending_count:
         _send_read_round(state, leader_state, is_deferred_send_due)
         _confirm_reads(state, leader_state)
         if leader_state.reads.pending_count and leader_state.read_quorum is not None:
-            leader_state.flush_deferred_at = (
-                state.now + MAX_SEND_DELAY_MS
-                if is_deferred_send_due
-                else min(deferred_send_deadline, state.now + MAX_SEND_DELAY_MS)
-            )
+            leader_state.flush_deferred_at = defer_until
+
     if is_deferred_send_due:
         leader_state.deferred_peers = None
     leader_state.needs_snapshot = False
     for peer_id, progress in leader_state.peers.items():
         # After an offer, the commit index is deferred but still sent, because the peer may have discarded the offer.
         announced_index = max(progress.sent_commit_index, progress.sent_offer_index)
-        is_commit_awaited = announced_index < progress.awaited_index and (
-            announced_index < commit_index
-            or (
-                announced_index < state.writes.durable_index
-                and announced_index < _offer_index(state, peer_id, progress, progress.next_index - 1)
-            )
-        )
-        if (
-            progress.next_index <= last_index
-            and not (is_deferred_send_due or is_commit_awaited)
-            and _can_defer_append(state, leader_state, peer_id, progress)
-        ):
-            leader_state.flush_deferred_at = min(deferred_send_deadline, state.now + MAX_SEND_DELAY_MS)
-        elif progress.next_index <= last_index or progress.state == PROBE:
+        is_peer_waiting = announced_index < progress.awaited_index
+        is_commit_awaited = is_peer_waiting and announced_index < commit_index
+        if is_peer_waiting and commit_index <= announced_index < state.writes.durable_index:
+            # No newer commit index exists, but a newer offer may.
+            is_commit_awaited = announced_index < _offer_index(state, peer_id, progress, progress.next_index - 1)
+        must_send_now = is_deferred_send_due or is_commit_awaited
+        has_unsent_entries = progress.next_index <= last_index
+
+        if has_unsent_entries and not must_send_now and _can_defer_append(state, leader_state, peer_id, progress):
+            leader_state.flush_deferred_at = defer_until
+        elif has_unsent_entries or progress.state == PROBE:
             _maybe_send_append(state, peer_id, progress)
         elif progress.state == REPLICATE and (is_commit_awaited or progress.sent_commit_index < commit_index):
             # There are no entries with which the commit index or the offer could travel.
-            if is_commit_awaited or is_deferred_send_due:
+            if must_send_now:
                 _send_append(state, peer_id, progress, ())
             else:
-                leader_state.flush_deferred_at = min(deferred_send_deadline, state.now + MAX_SEND_DELAY_MS)
+                leader_state.flush_deferred_at = defer_until
+
         if progress.state == SNAPSHOT:
             leader_state.needs_snapshot = True
 
@@ -327,7 +351,8 @@ def _offer_index(state: RaftState, peer_id: int, progress: PeerProgress, sent_in
 
     Only a waiting peer gets an offer, because reads must wait for every offered entry.
     """
-    commit_index, durable_index = state.commit_index, state.writes.durable_index
+    commit_index = state.commit_index
+    durable_index = state.writes.durable_index
     if min(progress.awaited_index, durable_index) <= commit_index or progress.state != REPLICATE:
         return 0
     index = commit_offer.offerable_index(state, peer_id, sent_index, durable_index)
@@ -336,13 +361,11 @@ def _offer_index(state: RaftState, peer_id: int, progress: PeerProgress, sent_in
 
 def _can_defer_append(state: RaftState, leader_state: LeaderState, peer_id: int, progress: PeerProgress) -> bool:
     """Whether this peer's new entries may be deferred and batched with later entries."""
-    if (
-        progress.state != REPLICATE
-        or progress.awaited_index >= progress.next_index
-        or progress.next_index + MAX_DEFERRED_ENTRIES <= state.log.last_index
-        or not _can_send(state, progress)
-    ):
+    are_entries_awaited = progress.awaited_index >= progress.next_index
+    is_far_behind = progress.next_index + MAX_DEFERRED_ENTRIES <= state.log.last_index
+    if progress.state != REPLICATE or are_entries_awaited or is_far_behind or not _can_send(state, progress):
         return False
+
     if leader_state.deferred_peers is None:
         leader_state.deferred_peers = _deferrable_peers(state, leader_state)
     return peer_id in leader_state.deferred_peers
@@ -361,10 +384,10 @@ def _deferrable_peers(state: RaftState, leader_state: LeaderState) -> set[int]:
     ]
     for _, _, peer_id in sorted(tie_breakers):
         match_indexes[peer_id] = leader_state.peers[peer_id].quorum_match_index
+
     ranked_nodes = sorted(match_indexes, key=match_indexes.__getitem__, reverse=True)
-    return match_indexes.keys() - quorum.highest_ranked_quorum(
-        state.membership.voters, state.membership.outgoing, ranked_nodes
-    )
+    quorum_ids = quorum.highest_ranked_quorum(state.membership.voters, state.membership.outgoing, ranked_nodes)
+    return match_indexes.keys() - quorum_ids
 
 
 def _send_read_round(state: RaftState, leader_state: LeaderState, is_deferred_send_due: bool) -> None:
@@ -376,9 +399,8 @@ def _send_read_round(state: RaftState, leader_state: LeaderState, is_deferred_se
     if is_deferred_send_due:
         leader_state.read_quorum = None
     if leader_state.reads.start_round(commit_offer.min_read_index(state)):
-        _send_heartbeats(
-            state, leader_state, leader_state.peers if leader_state.read_quorum is None else leader_state.read_quorum
-        )
+        receivers = leader_state.peers if leader_state.read_quorum is None else leader_state.read_quorum
+        _send_heartbeats(state, leader_state, receivers)
     elif is_deferred_send_due and previous_read_quorum is not None:
         _send_heartbeats(state, leader_state, leader_state.peers.keys() - previous_read_quorum)
 
@@ -388,9 +410,11 @@ def _confirm_reads(state: RaftState, leader_state: LeaderState) -> None:
     for peer_id, progress in leader_state.peers.items():
         acked_rounds[peer_id] = progress.read_round
     confirmed_round = quorum.quorum_value(state.membership.voters, state.membership.outgoing, acked_rounds)
+
     read_results = leader_state.reads.confirm_up_to(confirmed_round, state.commit_index)
     for read_id, index in read_results:
         _complete_read(state, leader_state, read_id, index)
+
     if read_results and leader_state.read_quorum is None:
         ranked_nodes = sorted(acked_rounds, key=acked_rounds.__getitem__, reverse=True)
         leader_state.read_quorum = quorum.highest_ranked_quorum(
@@ -404,8 +428,10 @@ def _maybe_send_append(state: RaftState, peer_id: int, progress: PeerProgress) -
         entries = log.slice(progress.next_index, min(MAX_PROBE_BYTES, state.config.append_max_bytes))
         is_small = not entries or len(entries[0].payload) <= MAX_PROBE_BYTES
         _send_append(state, peer_id, progress, entries if is_small else ())
+
     while progress.state == REPLICATE and progress.next_index <= log.last_index:
-        if log.purged_index < progress.next_index < log.first_cached_index and not progress.prefetched:
+        is_only_on_disk = log.purged_index < progress.next_index < log.first_cached_index
+        if is_only_on_disk and not progress.prefetched:
             # The read starts even if the window is full, so that the disk and the link work at the same time.
             log.request_read(progress.next_index, state.config.append_max_bytes)
             return
@@ -434,8 +460,10 @@ def _send_append(state: RaftState, peer_id: int, progress: PeerProgress, entries
     if prev_index < state.log.purged_index:
         progress.become_snapshot()
         return
+
     prev_term = state.log.term(prev_index)
-    commit_index, time_ms = state.commit_index, state.clock.time_ms
+    commit_index = state.commit_index
+    time_ms = state.clock.time_ms
     offer_index = _offer_index(state, peer_id, progress, prev_index + len(entries))
     state.send(
         peer_id,
@@ -443,7 +471,9 @@ def _send_append(state: RaftState, peer_id: int, progress: PeerProgress, entries
             prev_index, prev_term, commit_index, time_ms, entries, state.boot_nonce, offer_index, progress.attempt
         ),
     )
-    progress.sent_commit_index, progress.sent_offer_index = commit_index, offer_index
+
+    progress.sent_commit_index = commit_index
+    progress.sent_offer_index = offer_index
     if offer_index:
         state.as_leader.highest_offer_index = max(state.as_leader.highest_offer_index, offer_index)
     if progress.state == PROBE:

@@ -55,6 +55,7 @@ class Log:
         self._term_first_indexes = [recovered.purged_index, *[first_index for first_index, _ in recovered.runs]]
         self._terms = [recovered.purged_term, *[term for _, term in recovered.runs]]
         self.last_term = self._terms[-1]
+
         self._cache: dict[int, Entry] = {}
         self._cache_bytes = 0
         self._cache_max_bytes = cache_max_bytes
@@ -103,7 +104,8 @@ class Log:
         while term_list_index > 0 and self._terms[term_list_index] > term:
             index = self._term_first_indexes[term_list_index] - 1
             term_list_index -= 1
-        return index if term_list_index > 0 or self._terms[0] <= term else self.purged_index
+        is_found = term_list_index > 0 or self._terms[0] <= term
+        return index if is_found else self.purged_index
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
         """Whether a log with this end is at least as up to date as this one (§5.4.1 of the Raft paper)."""
@@ -111,7 +113,8 @@ class Log:
 
     def append(self, entry: Entry) -> None:
         """Add `entry` at the end."""
-        index, term = entry.index, entry.term
+        index = entry.index
+        term = entry.term
         assert index == self.last_index + 1, "entries are appended in order"
         assert term >= self.last_term, "terms never decrease along the log"
         if term != self.last_term:
@@ -148,8 +151,11 @@ class Log:
 
     def reset(self, index: int, term: int) -> None:
         """Drop all entries and restart the log after (index, term), the last entry of an installed snapshot."""
-        self.purged_index = self.last_index = index
-        self._term_first_indexes, self._terms, self.last_term = [index], [term], term
+        self.purged_index = index
+        self.last_index = index
+        self._term_first_indexes = [index]
+        self._terms = [term]
+        self.last_term = term
         self._cache.clear()
         self._cache_bytes = 0
         self.first_cached_index = index + 1

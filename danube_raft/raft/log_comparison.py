@@ -58,10 +58,12 @@ def last_shared_index(follower: LogOutline, leader: LogOutline) -> int:
     leader_ranges = leader.term_ranges()
     for term, follower_range in reversed(follower.term_ranges().items()):
         leader_range = leader_ranges.get(term)
-        if leader_range is not None and max(follower_range.start, leader_range.start) < min(
-            follower_range.stop, leader_range.stop
-        ):
-            return min(follower_range.stop, leader_range.stop) - 1
+        if leader_range is None:
+            continue
+        shared_start = max(follower_range.start, leader_range.start)
+        shared_stop = min(follower_range.stop, leader_range.stop)
+        if shared_start < shared_stop:
+            return shared_stop - 1
     return 0
 
 
@@ -71,16 +73,21 @@ def find_conflict(follower: LogOutline, leader: LogOutline, commit_index: int, c
     `commit_index` is the follower's. The chains of both outlines are those at `chain_hash_index`. The result 0 is final
     only if that index is `last_shared_index`.
     """
+    # Condition 1.
     leader_term_starts = {start.term: start for start in leader.term_starts}
     for follower_start in follower.term_starts:
         leader_start = leader_term_starts.get(follower_start.term, follower_start)
         if follower_start != leader_start and UNKNOWN_CHAIN_HASH not in (follower_start.chain, leader_start.chain):
             return follower_start.index
+
+    # Condition 2.
     if _lacks_entry(leader, commit_index, follower.term_at(commit_index)):
         return commit_index
     last_term = follower.term_starts[-1].term
     if last_term == leader.term_starts[-1].term and _lacks_entry(leader, follower.last_index, last_term):
         return follower.last_index
+
+    # Condition 3.
     has_same_term = follower.term_at(chain_hash_index) == leader.term_at(chain_hash_index)
     if has_same_term and follower.chain and leader.chain and follower.chain != leader.chain:
         return chain_hash_index
@@ -94,5 +101,7 @@ def _lacks_entry(log: LogOutline, index: int, term: int | None) -> bool:
     if term is None:
         return False
     term_in_log = log.term_at(index)
-    # Before the first row, only an upper bound is known, because terms never decrease along a log.
-    return term > log.term_starts[0].term if term_in_log is None else term != term_in_log
+    if term_in_log is None:
+        # Before the first row, only an upper bound is known, because terms never decrease along a log.
+        return term > log.term_starts[0].term
+    return term != term_in_log

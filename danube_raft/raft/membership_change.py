@@ -38,11 +38,13 @@ def start(state: RaftState, leader_state: LeaderState, target: Configuration, wa
         return NOT_READY
     if membership.outgoing or membership.index > state.commit_index:
         return CHANGE_IN_PROGRESS
+
     current = membership.configuration
     if (target.members, target.etcd_members) == (current.members, current.etcd_members):
         return None
     if not target.voters:
         return NO_VOTERS
+
     if set(target.voters) != set(membership.voters):
         target_ids = {member.node_id for member in target.members}
         leaving_members = [
@@ -70,11 +72,14 @@ def advance(state: RaftState, leader_state: LeaderState) -> None:
     membership = state.membership
     if state.commit_index < max(leader_state.term_start_index, membership.index):
         return
+
     if membership.outgoing:
         joint_configuration = membership.configuration
         members = tuple([member for member in joint_configuration.members if member.kind != LEAVING])
-        _append_configuration(state, leader_state, joint_configuration._replace(members=members, outgoing=()), 0)
+        new_configuration = joint_configuration._replace(members=members, outgoing=())
+        _append_configuration(state, leader_state, new_configuration, wall_ms=0)
         return
+
     peer_ids = set(membership.peer_ids(state.node_id))
     leader_state.joining_nodes -= peer_ids
     for removed_id in sorted(leader_state.peers.keys() - peer_ids - leader_state.joining_nodes):
@@ -87,6 +92,7 @@ def advance(state: RaftState, leader_state: LeaderState) -> None:
         )
         state.send(removed_id, state.piggyback.fill_for_outsider(heartbeat))
         del leader_state.peers[removed_id]
+
     if state.node_id in membership.voters:
         leader_state.has_pending_change = False
     elif leader_state.transfer is None:

@@ -67,6 +67,7 @@ class PeerProgress:
         self.next_index = term_start_index
         self.attempt = 1
         """Rises with every return to probing."""
+
         self.prefetched: deque[Entry] = deque()
         """In replicate: entries that were read from disk for this peer, and wait for space in the window."""
         self.paused = False
@@ -77,12 +78,14 @@ class PeerProgress:
         """In replicate: the entries of each AppendEntries with only a receipt."""
         self.inflight_bytes = 0
         """The size of `inflight` and `received`."""
+
         self.sent_commit_index = 0
         """The commit index that the last AppendEntries carried."""
         self.sent_offer_index = 0
         """The commit offer that the last AppendEntries carried, or 0."""
         self.awaited_index = term_start_index
         """The highest index that a client or read on the peer is waiting for. Initially the first entry of the term."""
+
         self.replied_at = now
         """When the last counted reply arrived; initially, when tracking of the peer started."""
         self.read_round = 0
@@ -138,7 +141,9 @@ class PeerProgress:
     def on_receipt(self, received_index: int) -> None:
         """The peer's log matches up to `received_index`, but a crash may still lose those entries."""
         if self.state == PROBE and received_index >= self.next_index - 1:
-            self.state, self.paused, self.next_index = REPLICATE, False, received_index + 1
+            self.state = REPLICATE
+            self.paused = False
+            self.next_index = received_index + 1
         while self.inflight and self.inflight[0].last_index <= received_index:
             self.received.append(self.inflight.popleft())
 

@@ -52,7 +52,11 @@ def highest_ranked_quorum(
 
 def count_spare_voters(voter_sets: Iterable[tuple[int, ...]], healthy_ids: Collection[int]) -> int:
     """How many healthy voters can fail while each non-empty set keeps a majority; -1 if a set has none."""
-    margins = [sum(voter in healthy_ids for voter in voters) - len(voters) // 2 - 1 for voters in voter_sets if voters]
+    margins = []
+    for voters in filter(None, voter_sets):
+        healthy_count = len([voter for voter in voters if voter in healthy_ids])
+        needed_count = len(voters) // 2 + 1
+        margins.append(healthy_count - needed_count)
     return max(-1, min(margins, default=-1))
 
 

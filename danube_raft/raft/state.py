@@ -133,9 +133,11 @@ class RaftState:
         self.config = config
         self.random = random
         self.now = now
+
         self.role = FOLLOWER
         self.term, self.vote = recovered.hard_state
         self.leader_id = 0
+
         self.log = Log(recovered, config.log_cache_bytes)
         self.membership = Membership(recovered.configurations)
         self.writes = LogWrites(recovered.last_index)
@@ -145,6 +147,7 @@ class RaftState:
         self.clock = ClusterClock(recovered.last_stamp_ms, config.election_min_ms)
         self.last_stamp_ms = recovered.last_stamp_ms
         """Stamp of the last entry; 0 if a truncation left an entry at the end that is not in memory."""
+
         self.commit_index = max(recovered.purged_index, recovered.commit_index)
         """Restored after a restart, so that the node can serve stale reads without a leader."""
         self.verified_index = self.commit_index
@@ -153,6 +156,7 @@ class RaftState:
         self.offer_index = 0
         """The highest commit offer from the leader of this term (`commit_offer.py`)."""
         self.are_commit_offers_enabled = False
+
         self.messages: list[PeerMessage] = []
         self.read_results: list[tuple[ReadId, int]] = []
         self.leader_state: LeaderState | None = None
@@ -163,6 +167,7 @@ class RaftState:
         self.pending_snapshot: PendingSnapshot | None = None
         self.low_space = False
         self.piggyback = Piggyback()
+
         # Elections. `election_at` is NEVER while no timer runs: a candidate awaits its disk, or a learner a leader.
         self.is_state_loaded = False
         self.leader_contact_at = now
@@ -181,6 +186,7 @@ class RaftState:
         self.election_timeout_ms = 0
         self.restart_election_timer()
         self.election_at = now + self._first_election_timeout_ms()
+
         if passive and self.membership.was_always_sole_voter(node_id):
             # This node alone is a quorum, and no other node can ever overwrite its log: all of it is committed.
             self.verified_index = recovered.last_index
@@ -217,9 +223,9 @@ class RaftState:
         config = self.config
         min_timeout_ms = max(3 * config.heartbeat_ms, config.election_min_ms * 3 // 5)
         jitter_ms = self.election_timeout_ms - config.election_min_ms
-        return min_timeout_ms + jitter_ms * (config.election_min_ms - min_timeout_ms) // (
-            config.election_max_ms - config.election_min_ms
-        )
+        usual_range_ms = config.election_max_ms - config.election_min_ms
+        first_range_ms = config.election_min_ms - min_timeout_ms
+        return min_timeout_ms + jitter_ms * first_range_ms // usual_range_ms
 
     def resume_election_timer(self) -> None:
         """Restart the timer if it expired while this node was unable to campaign."""
@@ -238,7 +244,8 @@ class RaftState:
         self.leader_contact_at = self.now
         self.leader_commit = max(self.leader_commit, commit_index)
         self.election_at = self.now + self.election_timeout_ms
-        self.timed_out_elections = self.vote_settles_at = 0
+        self.timed_out_elections = 0
+        self.vote_settles_at = 0
         self.clock.observe(self.term, time_ms)
 
     def lose_leader_contact(self) -> None:
@@ -249,9 +256,8 @@ class RaftState:
         """
         if self.has_active_leader():
             self.leader_contact_at = self.now - self.config.election_min_ms
-            self.election_at = min(
-                self.election_at, self.now + self.config.heartbeat_ms + self.random_election_backoff_ms()
-            )
+            delay_ms = self.config.heartbeat_ms + self.random_election_backoff_ms()
+            self.election_at = min(self.election_at, self.now + delay_ms)
 
     @property
     def is_voting(self) -> bool:
@@ -296,7 +302,8 @@ class RaftState:
     def forget_leader_log(self) -> None:
         """Discard the verified index and the offer, because another leader may replace uncommitted entries."""
         self.verified_index = self.commit_index
-        self.accepted_attempt = self.offer_index = 0
+        self.accepted_attempt = 0
+        self.offer_index = 0
 
     def set_hard_state(self, term: int, vote: int) -> None:
         """Enter `term`, or vote in it."""
@@ -321,7 +328,9 @@ class RaftState:
     def recent_transfer(self) -> LeadershipTransfer | None:
         """The transfer or takeover of this node's leadership, if it may be the reason for a new term now."""
         transfer = self.last_transfer
-        return transfer if transfer and self.now < transfer.deadline + self.config.election_max_ms else None
+        if transfer is None or self.now >= transfer.deadline + self.config.election_max_ms:
+            return None
+        return transfer
 
     def _clear_leader_state(self) -> None:
         if self.leader_state is not None:
@@ -381,6 +390,7 @@ class RaftState:
             return
         self.pending_snapshot = None
         self.resume_election_timer()
+
         if self.log.matches(snapshot.index, snapshot.term):
             self.log.purge(snapshot.index)
         else:
@@ -392,6 +402,7 @@ class RaftState:
             self.verified_index = min(self.verified_index, snapshot.index)
             # The stamps of the discarded entries may be ahead of the cluster.
             self.last_stamp_ms = snapshot.stamp_ms
+
         self.membership.install_snapshot(snapshot.index, snapshot.configuration)
         self.clock.observe(self.term, snapshot.stamp_ms)
         self.last_stamp_ms = max(self.last_stamp_ms, snapshot.stamp_ms)

@@ -39,8 +39,10 @@ def start(state: RaftState, target_id: int, cause: str = "") -> Rejection | None
         return None if pending.target == target_id else Rejection(TRANSFERRING, pending.target)
     if not _is_eligible_transfer_target(state, leader_state, target_id, cause):
         return Rejection("unfit", 0)
+
     deadline = state.now + state.config.election_min_ms
-    leader_state.transfer = state.last_transfer = LeadershipTransfer(target_id, deadline, cause)
+    leader_state.transfer = LeadershipTransfer(target_id, deadline, cause)
+    state.last_transfer = leader_state.transfer
     maybe_send_timeout_now(state, leader_state)
     return None
 
@@ -75,10 +77,10 @@ def disk_latency_without_leader(state: RaftState) -> int:
 def maybe_send_timeout_now(state: RaftState, leader_state: LeaderState) -> None:
     """Send TimeoutNow to the target if it has the whole log on disk, or if this leader is too slow to wait for that."""
     transfer = leader_state.transfer
-    if transfer is not None and (
-        transfer.cause in _SLOW_LEADER_CAUSES
-        or leader_state.peers[transfer.target].quorum_match_index == state.log.last_index
-    ):
+    if transfer is None:
+        return
+    is_leader_slow = transfer.cause in _SLOW_LEADER_CAUSES
+    if is_leader_slow or leader_state.peers[transfer.target].quorum_match_index == state.log.last_index:
         state.send(transfer.target, peer.TimeoutNow(transfer.cause))
 
 

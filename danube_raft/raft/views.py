@@ -176,7 +176,8 @@ class LeadershipView(_View):
 
     def is_awaiting_first_acks(self, now: int) -> bool:
         """Whether this leader cannot yet distinguish a failed member from a member whose first ack is in flight."""
-        state, leader_state = self._state, self._state.leader_state
+        state = self._state
+        leader_state = self._state.leader_state
         if leader_state is None or now - leader_state.elected_at >= state.config.election_min_ms:
             return False
         return any(

@@ -129,11 +129,13 @@ class LogWrites:
         """The next write, if `is_dirty`."""
         self.seq += 1
         write = local.Write(self.seq, self._truncate_from, tuple(self._pending_entries), self._hard_state)
+
         due_at = self._next_write_starts_at(now)
         if self._pending_bytes > LARGE_ENTRY_BYTES:
             sizes = [len(entry.payload) for entry in write.entries]
             due_at += sum([size for size in sizes if size > LARGE_ENTRY_BYTES]) // MIN_DISK_BYTES_PER_MS
         self.inflight.append(InflightWrite(self.seq, last_index, self._truncate_from, self._pending_bytes, now, due_at))
+
         self._pending_entries.clear()
         self._pending_bytes = 0
         self._truncate_from = 0
@@ -151,7 +153,10 @@ class LogWrites:
         """
         assert not self.is_dirty, "the pending write must be issued first"
         self.seq += 1
-        self.inflight.append(InflightWrite(self.seq, last_index, 0, 0, now, self._next_write_starts_at(now)))
+        due_at = self._next_write_starts_at(now)
+        self.inflight.append(
+            InflightWrite(self.seq, last_index, truncate_from=0, size_bytes=0, issued_at=now, due_at=due_at)
+        )
         return self.seq
 
     def reset(self, index: int) -> None:
@@ -167,12 +172,15 @@ class LogWrites:
         assert self.durable_seq < seq <= self.seq, "each issued write must be acknowledged once, in order"
         inflight = self.inflight
         self.last_write = now, now - inflight[0].issued_at
+
         last_index = self.durable_index
         while inflight and inflight[0].seq <= seq:
             write = inflight.popleft()
             self.unacked_bytes -= write.size_bytes
             last_index = write.last_index
         self.durable_seq = seq
+
+        # The ack does not cover the entries that a later write replaces.
         if self._truncate_from:
             last_index = min(last_index, self._truncate_from - 1)
         for write in inflight:
@@ -180,6 +188,7 @@ class LogWrites:
                 last_index = min(last_index, write.truncate_from - 1)
         assert last_index >= self.durable_index, "an ack never lowers the durable index"
         self.durable_index = last_index
+
         released_messages: list[PeerMessage] = []
         while self.held_messages and self.held_messages[0].seq <= seq:
             message = self.held_messages.popleft().peer_message

@@ -83,29 +83,37 @@ class ConsensusState:
         self.identity = boot.identity
         self.wall_clock_ms = wall_clock_ms
         self.counters = counters
+
         self.core: Core | None = None
         """None until the log-writer has reported the recovered log."""
         self.heartbeats = HeartbeatFields(self.identity.node_id, self.config, self.require_core)
         self.is_kv_state_loaded = False
         self.feature_level = features.BASE
         """The cluster's feature level, as last reported by the kv-server."""
+
         self.leader_term_starts = b""
         """The packed term starts that the leader has sent in the history check; empty if it has sent none."""
         self.leader_commit_index = 0
         """The commit index in a leader's last message, even if the history check has not passed."""
         self.log_hashes = LogHashes()
+
         self.pings: dict[int, PingHistory] = {}
         """By other member."""
         self.successor_backoff_ms = 0
         """As in the leader's last `peer.VoterState`."""
+
         self.outbox: list[tuple[str, Any]] = []
         self.kv_outbox: list[local.Message] = []
         """Messages for the kv-server that keep their order with committed entries, and wait until it has a state."""
         self.housekeeping_due_at = 0
+
         self.previously_resumed_at = -NEVER
         """The end of the pause before the last."""
-        self.resumed_at, self.pause_ms = -NEVER, 0
-        """When the last pause of this process ended, and by how much it delayed a timer."""
+        self.resumed_at = -NEVER
+        """When the last pause of this process ended."""
+        self.pause_ms = 0
+        """By how much that pause delayed a timer."""
+
         self.condition = Condition()
         self.is_draining = False
         """As in `local.Faults`."""

@@ -61,18 +61,21 @@ class Forwarding(Collaborator):
             peer.Heartbeat: self._on_heartbeat,
             peer.HeartbeatReply: self._on_heartbeat_reply,
         }
+
         self._state = state
         self._node_id = state.identity.node_id
         self._own_id_and_epoch = (state.identity.node_id, state.identity.boot_epoch)
         self._kv_outbox = state.kv_outbox
         self._send = state.send
         self._serve_member_request = serve_member_request
+
         self.batches: list[tuple[Origin, bytes, tuple[str, ...]]] = []
         """The batches held until the end of the event-loop iteration."""
         self.forwarded_batches = WaitTracker()
         """This node's batches that the leader has yet to commit, by seq."""
         self.awaited_read_index = 0
         """The last index that a read of this node waits for."""
+
         self._term = 0
         self._last_epoch_and_seq_by_node: dict[int, tuple[int, int]] = {}
         """By node: the last (boot epoch, seq) that this leadership has appended."""
@@ -81,44 +84,53 @@ class Forwarding(Collaborator):
         self._received_indexes: dict[int, int] = {}
         """By node: how far it has received the log of this term."""
         self._reported_index = 0
+        """The last index whose receipt the kv-server needs no further report of."""
 
     def _on_kv_message(self, message: local.Message, now: int) -> None:
         """Process a batch, a read or a membership request from the local kv-server."""
         core = self._state.core
-        leader_id = 0 if core is None or core.role == "leader" else core.leader_id
+        remote_leader_id = 0 if core is None or core.role == "leader" else core.leader_id
+
         if isinstance(message, local.Propose):
-            self.batches.append(((*self._own_id_and_epoch, message.seq), message.payload, message.write_ids))
+            origin = (*self._own_id_and_epoch, message.seq)
+            self.batches.append((origin, message.payload, message.write_ids))
         elif isinstance(message, local.ReadIndex):
             read_id = (*self._own_id_and_epoch, message.id)
             if core is None:
                 self.deliver_read_index(read_id, NOT_LEADER)
-            elif leader_id:
-                self._send(leader_id, peer.ForwardReadIndex(read_id, not core.passive))
+            elif remote_leader_id:
+                is_counted = not core.passive
+                self._send(remote_leader_id, peer.ForwardReadIndex(read_id, is_counted))
             else:
                 core.read_index(read_id, now)
         elif isinstance(message, local.LeaderRequest):
-            if leader_id:
-                self._send(
-                    leader_id, peer.AskLeader((*self._own_id_and_epoch, message.id), codec.pack(message.request))
-                )
-                return
-            response: tuple[int, Any] = (NoLeader.code, "no leader is known; try again shortly")
-            if core is not None:
+            if core is None:
+                error = (NoLeader.code, "no leader is known; try again shortly")
+                self._kv_outbox.append(local.LeaderResult(message.id, error))
+            elif remote_leader_id:
+                request_id = (*self._own_id_and_epoch, message.id)
+                self._send(remote_leader_id, peer.AskLeader(request_id, codec.pack(message.request)))
+            else:
                 response = self._serve_member_request(core, message.request, now)
-            self._kv_outbox.append(local.LeaderResult(message.id, response))
+                self._kv_outbox.append(local.LeaderResult(message.id, response))
 
     # ---------------------------------------------------------------- peers
 
     def _on_peer_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
         """Process a request from a remote kv-server, or a reply for the local one. Returns False if it was rejected."""
         sender_id_and_epoch = (header.sender, header.boot_epoch)
+
+        # A request must come from the sender's own kv-server.
         if isinstance(message, peer.ForwardBatch) and message.origin[:ORIGIN_SEQ] == sender_id_and_epoch:
             self.batches.append(message)
         elif isinstance(message, peer.ForwardReadIndex) and message.id[:ORIGIN_SEQ] == sender_id_and_epoch:
-            core.read_index(message.id, now, header.term if message.counted else 0)
+            requester_term = header.term if message.counted else 0
+            core.read_index(message.id, now, requester_term)
         elif isinstance(message, peer.AskLeader) and message.id[:ORIGIN_SEQ] == sender_id_and_epoch:
             response = self._serve_member_request(core, codec.unpack(message.question), now)
             self._send(header.sender, peer.LeaderReply(message.id, codec.pack(response)))
+
+        # A reply must be for this boot, because an earlier boot has used the same numbers.
         elif isinstance(message, peer.ForwardRejected) and message.origin[:ORIGIN_SEQ] == self._own_id_and_epoch:
             self._write_ids.clear()
             self.forwarded_batches.clear()
@@ -138,7 +150,7 @@ class Forwarding(Collaborator):
         if isinstance(message, peer.ForwardBatch):
             self._write_ids.clear()
             self.forwarded_batches.clear()
-            self._kv_outbox.append(local.ProposeRejected(message.origin[ORIGIN_SEQ], "no-leader", 0))
+            self._kv_outbox.append(local.ProposeRejected(message.origin[ORIGIN_SEQ], "no-leader", leader_hint=0))
         elif isinstance(message, peer.ForwardReadIndex):
             self._kv_outbox.append(local.ReadReady(message.id[ORIGIN_SEQ], NOT_LEADER))
         else:
@@ -149,7 +161,8 @@ class Forwarding(Collaborator):
 
     def role_changed(self, core: Core, role: local.Role, now: int) -> None:  # noqa: ARG002
         self._received_indexes.clear()
-        self._reported_index = self._state.heartbeats.received_index = 0
+        self._reported_index = 0
+        self._state.heartbeats.received_index = 0
 
     def _on_heartbeat(self, core: Core, header: peer.Header, heartbeat: peer.Heartbeat, now: int) -> None:
         if header.term == core.term and self.forwarded_batches.stall_ms(now) >= MIN_SLOW_WRITE_MS:
@@ -162,16 +175,22 @@ class Forwarding(Collaborator):
 
     def _record_receipt(self, core: Core, node_id: int, index: int) -> None:
         """Report this node's newest batch that a quorum has received, once."""
-        configuration, heartbeats = core.configuration, self._state.heartbeats
+        configuration = core.configuration
+        heartbeats = self._state.heartbeats
         self._received_indexes |= {self._node_id: core.log.last_index, node_id: index}
         quorum_index = quorum_value(configuration.voters, configuration.outgoing, self._received_indexes)
         heartbeats.received_index = max(heartbeats.received_index, quorum_index)
+
         previous_index = max(core.commit_index, self._reported_index)
         self._reported_index = max(previous_index, min(heartbeats.received_index, core.log.last_index))
-        if self._reported_index > previous_index:
-            entries = core.log.cached_entries(previous_index + 1, NEVER)[: self._reported_index - previous_index]
-            if origins := [each.origin for each in entries if each.origin[:ORIGIN_SEQ] == self._own_id_and_epoch]:
-                self._kv_outbox.append(local.Received(origins[-1][ORIGIN_SEQ]))
+        new_entry_count = self._reported_index - previous_index
+        if new_entry_count == 0:
+            return
+
+        entries = core.log.cached_entries(previous_index + 1, NEVER)[:new_entry_count]
+        own_origins = [each.origin for each in entries if each.origin[:ORIGIN_SEQ] == self._own_id_and_epoch]
+        if own_origins:
+            self._kv_outbox.append(local.Received(own_origins[-1][ORIGIN_SEQ]))
 
     # ---------------------------------------------------------------- core
 
@@ -213,13 +232,18 @@ class Forwarding(Collaborator):
             else:
                 self._reject_batch(origin, "not-leader" if core.leader_id else "no-leader", core.leader_id)
             return
+
         if not core.membership.has_member(node_id):
-            self._reject_batch(origin, "not-leader", 0)
+            self._reject_batch(origin, "not-leader", leader_hint=0)
             return
+
         last_appended = self._last_epoch_and_seq_by_node.get(node_id, (0, 0))
         is_loss_check = payload == EMPTY_BATCH and not write_ids
-        if (boot_epoch, seq - 1 if is_loss_check else seq) <= last_appended:
+        # A check for lost batches is needed only if the batch before it is missing.
+        needed_seq = seq - 1 if is_loss_check else seq
+        if (boot_epoch, needed_seq) <= last_appended:
             return
+
         rejection = core.propose(origin, payload, self._state.wall_clock_ms(), now)
         if rejection is None:
             self._last_epoch_and_seq_by_node[node_id] = (boot_epoch, seq)

@@ -126,6 +126,7 @@ class Consensus(Handler):
         self.outbox = self._state.outbox
         self._random = random
         self._pids = {CONSENSUS: boot.pid}
+
         self._kv_startup_applied_index = 0
         """The index of the state that the state machine loaded at startup."""
         self._deferrable_message_count = 0
@@ -135,33 +136,43 @@ class Consensus(Handler):
         """When housekeeping must run even if no message arrives."""
         self._committed_entry_count = 0
         self._sent_faults = local.Faults()
+
         self._create_collaborators()
         self._build_dispatch_tables()
 
     def _create_collaborators(self) -> None:
         state = self._state
-        nodes = self._known_nodes = KnownNodes(state)
+        nodes = KnownNodes(state)
+        self._known_nodes = nodes
         self.is_known_key = nodes.is_known_key
         """Whether a public key may connect to the Raft port."""
         queries = AddressQueries(state, nodes.routes)
-        boots = self._peer_boots = PeerBoots(state, nodes, queries, self._on_peer_message)
+        boots = PeerBoots(state, nodes, queries, self._on_peer_message)
+        self._peer_boots = boots
         self._admit_boot = boots.admit_boot
         copy_check = CopyCheck(state, nodes, queries)
         replacement_check = ReplacementCheck(state, nodes, queries)
-        elections = self._leader_changes = LeaderChanges(state.config, state.identity.node_id, nodes)
-        snapshots = self._snapshot_coordinator = SnapshotCoordinator(state, nodes.describe_node)
+
+        elections = LeaderChanges(state.config, state.identity.node_id, nodes)
+        self._leader_changes = elections
+        snapshots = SnapshotCoordinator(state, nodes.describe_node)
+        self._snapshot_coordinator = snapshots
+
         member_changes = MemberChanges(state, nodes, queries, boots)
         member_requests = MemberRequests(
             state, nodes, queries, member_changes, snapshots, elections.record_leader_transfer
         )
         self._forwarding = Forwarding(state, member_requests.serve)
         self._discovery = Discovery(state, nodes, queries, member_changes, boots, copy_check, replacement_check)
+
         self._commit_index_sender = CommitIndexSender(state)
         self._data_losses = DataLosses(nodes)
         self._history_check = HistoryCheck(state, self._on_member_message, snapshots.on_leader_change)
         self._history_responder = HistoryResponder(state, self._data_losses)
+
         spare_voters = SpareVoters(state)
         self._pinger = Pinger(state, spare_voters, self._forwarding.forwarded_batches, nodes.describe_node)
+
         self._collaborators: tuple[Collaborator, ...] = (
             self._forwarding,
             member_requests,
@@ -200,6 +211,7 @@ class Consensus(Handler):
         self._raft_observers: dict[type, list[RaftObserver]] = {message_type: [] for message_type in RAFT_MESSAGES}
         self._member_handlers: dict[type, MemberHandler] = {}
         self._non_member_handlers: dict[type, NonMemberHandler] = {}
+
         for collaborator in self._collaborators:
             for message_type, handler in collaborator.local_messages.items():
                 self._local_handlers.setdefault(message_type, []).append(handler)
@@ -207,6 +219,7 @@ class Consensus(Handler):
                 self._raft_observers[message_type].append(observer)
             self._member_handlers.update(collaborator.member_messages)
             self._non_member_handlers.update(collaborator.non_member_messages)
+
         self._before_output_hooks = self._list_hooks(Collaborator.before_output)
         self._housekeeping_hooks = self._list_hooks(Collaborator.run_housekeeping)
         self._timer_hooks = self._list_hooks(Collaborator.next_timer)
@@ -255,12 +268,18 @@ class Consensus(Handler):
             return
         if self._forwarding.batches:
             self._forwarding.flush(core, now)
-        if (late_ms := now - core.next_tick_at()) >= 0:
+
+        # A timer that fires late shows a pause of this process. A follower's election timer is rarely due, so it has
+        # the pinger's deadline for that purpose.
+        tick_at = core.next_tick_at()
+        if now >= tick_at:
             core.tick(now)
+            late_ms = now - tick_at
         else:
             late_ms = now - self._pinger.wake_deadline
         if late_ms > self._pinger.urgent_interval_ms // 3:
             state.record_pause(late_ms, now)
+
         if now >= state.housekeeping_due_at:
             for before_output in self._before_output_hooks:
                 before_output(core, now)
@@ -269,25 +288,26 @@ class Consensus(Handler):
             self._history_check.tick(core, now)
             # A check that has passed has given its deferred appends to the core.
             peer_messages += self._dispatch_raft_output(core, now)
+
         if now >= state.housekeeping_due_at or core.leadership.needs_snapshot:
             self._run_housekeeping(core, now)
+
         # Send to the kv-server before the peers, because clients are waiting for its responses.
-        if (
-            state.is_kv_state_loaded
-            and state.kv_outbox
-            and (len(state.kv_outbox) > self._deferrable_message_count or now >= self._kv_outbox_flush_deadline)
-        ):
-            for kv_message in state.kv_outbox:
-                self.outbox.append((KV, kv_message))
-            state.kv_outbox.clear()
-            self._deferrable_message_count, self._kv_outbox_flush_deadline = 0, NEVER
+        if state.is_kv_state_loaded and state.kv_outbox:
+            has_urgent_message = len(state.kv_outbox) > self._deferrable_message_count
+            if has_urgent_message or now >= self._kv_outbox_flush_deadline:
+                for kv_message in state.kv_outbox:
+                    self.outbox.append((KV, kv_message))
+                state.kv_outbox.clear()
+                self._deferrable_message_count = 0
+                self._kv_outbox_flush_deadline = NEVER
         for receiver, term, message in peer_messages:
             state.send_with_term(receiver, term, message)
+
         self._pinger.wake_deadline = now + self._pinger.max_sleep_ms
         # The leader's disk usually beats the followers' acks. Not waking for it saves one iteration per write.
-        self.muted_edge = (
-            LOG if core.leadership.is_waiting_for_peers and not self._history_responder.has_pending_requests else ""
-        )
+        can_log_writer_wait = core.leadership.is_waiting_for_peers and not self._history_responder.has_pending_requests
+        self.muted_edge = LOG if can_log_writer_wait else ""
 
     def _run_housekeeping(self, core: Core, now: int) -> None:
         """Do the work that ordinary writes and reads do not trigger: snapshots, membership and logging."""
@@ -298,14 +318,18 @@ class Consensus(Handler):
         for run_housekeeping in self._housekeeping_hooks:
             run_housekeeping(core, now)
         self._known_nodes.update_links(core, now)
-        if (faults := state.faults) != self._sent_faults:
+
+        faults = state.faults
+        if faults != self._sent_faults:
             self._sent_faults = faults
             state.kv_outbox.append(faults)
+
         self._housekeeping_deadline = min([next_timer(core) for next_timer in self._timer_hooks])
         is_busy = state.boot.read_only or not self._snapshot_coordinator.is_idle(core)
-        state.housekeeping_due_at = (
-            now if is_busy else min(now + state.config.heartbeat_ms, self._housekeeping_deadline)
-        )
+        if is_busy:
+            state.housekeeping_due_at = now
+        else:
+            state.housekeeping_due_at = min(now + state.config.heartbeat_ms, self._housekeeping_deadline)
 
     def next_timer(self) -> int:
         core = self._state.core
@@ -322,11 +346,13 @@ class Consensus(Handler):
         self._state.require_core().on_log_chunk(message.first, message.entries, now)
 
     def _on_log_recovered(self, recovered_log: local.Recovered, now: int) -> None:
-        state, read_only = self._state, self._state.boot.read_only
+        state = self._state
+        read_only = self._state.boot.read_only
         assert state.core is None, "a log is recovered once per boot"
+
         self._pids[LOG] = recovered_log.pid
         state.log_hashes = LogHashes(recovered_log.last_index, recovered_log.chain, recovered_log.term_starts)
-        core = state.core = Core(
+        core = Core(
             state.identity.node_id,
             state.config,
             recovered_log,
@@ -336,6 +362,8 @@ class Consensus(Handler):
             self._boot_nonce,
             piggyback=state.heartbeats,
         )
+        state.core = core
+
         if recovered_log.last_index == 0 and not read_only:
             self._bootstrap(core, now)
         if state.is_kv_state_loaded:
@@ -347,11 +375,14 @@ class Consensus(Handler):
         A node without seeds is a single-node cluster. With seeds, only the initialiser writes the first entry.
         """
         boot = self._state.boot
-        bootstrap_record, config, node_id = boot.bootstrap_record, boot.config, boot.identity.node_id
+        bootstrap_record = boot.bootstrap_record
+        config = boot.config
+        node_id = boot.identity.node_id
         if bootstrap_record is None:
             own_member = Member(node_id, VOTER, config.raft_address, config.client_address, boot.identity.key)
             own_row = configured_etcd_member(config, node_id)
-            configuration = Configuration((own_member,), etcd_members=(own_row,) if own_row.has_attributes else ())
+            rows = (own_row,) if own_row.has_attributes else ()
+            configuration = Configuration((own_member,), etcd_members=rows)
             core.bootstrap(configuration, self._state.wall_clock_ms(), now)
         elif bootstrap_record.initialiser == node_id:
             core.bootstrap(unpack_configuration(bootstrap_record.configuration), bootstrap_record.wall_ms, now)
@@ -361,10 +392,12 @@ class Consensus(Handler):
     def _on_entries_applied(self, message: local.Applied, now: int) -> None:
         state = self._state
         if state.feature_level != message.feature_level:
-            state.feature_level, state.housekeeping_due_at = message.feature_level, now
+            state.feature_level = message.feature_level
+            state.housekeeping_due_at = now
         if state.is_kv_state_loaded:
             state.require_core().on_applied(message.index)
             return
+
         # The first report means that the state machine is loaded, up to that index.
         state.is_kv_state_loaded = True
         self._kv_startup_applied_index = message.index
@@ -380,14 +413,18 @@ class Consensus(Handler):
         if output.configuration is not None:
             for collaborator in self._collaborators:
                 collaborator.configuration_changed(core, output.configuration, now)
-        if (write := output.write) is not None:
-            first_changed_index = write.truncate_from or (write.entries[0].index if write.entries else NEVER)
+
+        write = output.write
+        if write is not None:
+            first_appended_index = write.entries[0].index if write.entries else NEVER
+            first_changed_index = write.truncate_from or first_appended_index
             assert first_changed_index > self._commit_index_sender.sent_index, (
                 "a commit index has overtaken its entries"
             )
             self.outbox.append((LOG, write))
         for log_read in output.log_reads:
             self.outbox.append((LOG, log_read))
+
         if output.role is not None:
             state.housekeeping_due_at = now
             self._on_role_change(core, output.role, now)
@@ -404,15 +441,17 @@ class Consensus(Handler):
     def _deliver_committed_entries(self, core: Core, entries: tuple[Entry, ...], now: int) -> None:
         """Queue committed entries for the kv-server, without delay if a client or read on this node awaits one."""
         state = self._state
-        state.kv_outbox.append(
-            local.Committed(entries, now, max(core.disk.last_latency_ms, core.disk.quorum_latency_ms))
-        )
+        disk_latency_ms = max(core.disk.last_latency_ms, core.disk.quorum_latency_ms)
+        state.kv_outbox.append(local.Committed(entries, now, disk_latency_ms))
+
         node_id = state.identity.node_id
-        if own_origins := [entry.origin for entry in entries if entry.origin[ORIGIN_NODE_ID] == node_id]:
+        own_origins = [entry.origin for entry in entries if entry.origin[ORIGIN_NODE_ID] == node_id]
+        is_awaited_by_read = entries[0].index <= self._forwarding.awaited_read_index
+        if own_origins:
             _, boot_epoch, seq = own_origins[-1]
             if boot_epoch == state.identity.boot_epoch:
                 self._forwarding.forwarded_batches.complete(seq, now)
-        elif state.is_kv_state_loaded and entries[0].index > self._forwarding.awaited_read_index:
+        elif state.is_kv_state_loaded and not is_awaited_by_read:
             self._deferrable_message_count += 1
             self._kv_outbox_flush_deadline = min(self._kv_outbox_flush_deadline, now + MAX_APPLY_DELAY_MS)
 
@@ -432,8 +471,10 @@ class Consensus(Handler):
         core = self._state.core
         if core is None:
             return {"role": "starting", "pids": dict(self._pids)}
+
         counters = dict(self._state.counters)
-        sent_bytes, received_bytes = counters.pop(PEER_SENT_BYTES, 0), counters.pop(PEER_RECEIVED_BYTES, 0)
+        sent_bytes = counters.pop(PEER_SENT_BYTES, 0)
+        received_bytes = counters.pop(PEER_RECEIVED_BYTES, 0)
         status: ConsensusStatus = {
             "role": core.role,
             "leader_id": core.leader_id,
@@ -452,6 +493,7 @@ class Consensus(Handler):
             "low_space": False,
             "other_cluster": "",
         }
+
         for collaborator in self._collaborators:
             status.update(collaborator.report(core, now))
         status.update(self._state.condition.status_fields())
@@ -466,10 +508,13 @@ class Consensus(Handler):
     # ---------------------------------------------------------------- peers
 
     def _on_peer_message(self, incoming: FromPeer, now: int) -> None:
-        core, header, message = self._state.core, incoming.header, incoming.message
+        core = self._state.core
+        header = incoming.header
+        message = incoming.message
         if type(message) in self._non_member_handlers:
             handler = self._non_member_handlers[type(message)]
-            if not (self._known_nodes.is_known_key(incoming.public_key) and handler(incoming, message, now)):
+            is_accepted = self._known_nodes.is_known_key(incoming.public_key) and handler(incoming, message, now)
+            if not is_accepted:
                 self._state.counters["peer_messages_refused"] += 1
         elif core is None:
             self._state.counters["peer_messages_refused"] += 1
@@ -491,11 +536,13 @@ class Consensus(Handler):
 
     def _on_member_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:
         if type(message) in RAFT_MESSAGES:
+            # Only the leader of its term observes a HeartbeatReply.
             if type(message) is not peer.HeartbeatReply or (header.term == core.term and core.role == "leader"):
                 for observer in self._raft_observers[type(message)]:
                     observer(core, header, message, now)
             core.step(header, message, now)
             return
+
         handler = self._member_handlers.get(type(message))
         if handler is None or not handler(core, header, message, now):
             self._state.counters["peer_messages_refused"] += 1
@@ -505,7 +552,9 @@ class Consensus(Handler):
 
         If a message is lost later in transit, a probe of Raft or an empty batch of the kv-server reveals that.
         """
-        if not (self._forwarding.on_send_failed(failure.message) or type(failure.message) in _DISPENSABLE_MESSAGES):
-            if isinstance(failure.message, peer.SnapshotChunk):
-                self._snapshot_coordinator.on_send_failed(failure.header.receiver)
-            self._state.require_core().report_unreachable(failure.header.receiver, now)
+        was_forwarded_request = self._forwarding.on_send_failed(failure.message)
+        if was_forwarded_request or type(failure.message) in _DISPENSABLE_MESSAGES:
+            return
+        if isinstance(failure.message, peer.SnapshotChunk):
+            self._snapshot_coordinator.on_send_failed(failure.header.receiver)
+        self._state.require_core().report_unreachable(failure.header.receiver, now)

@@ -14,19 +14,30 @@ class WaitTracker:
     def __init__(self) -> None:
         self._marks: deque[tuple[int, int]] = deque(maxlen=MAX_MARKS)
         """(time, number): the items up to that number have waited since that time."""
-        self._completed_number = self._progress_at = 0
+        self._completed_number = 0
+        self._progress_at = 0
 
     def add(self, number: int, now: int) -> None:
         """Record the number of the last item. It is lower than before if items were withdrawn."""
         marks = self._marks
         while marks and marks[-1][1] > number:
             marks.pop()
-        if not marks or number > marks[-1][1]:
-            marks.append((marks.pop()[0] if marks and now - marks[-1][0] < RESOLUTION_MS else now, number))
+        if not marks:
+            marks.append((now, number))
+            return
+
+        last_marked_at, last_number = marks[-1]
+        if number == last_number:
+            return
+        if now - last_marked_at < RESOLUTION_MS:
+            marks[-1] = (last_marked_at, number)
+        else:
+            marks.append((now, number))
 
     def complete(self, number: int, now: int) -> None:
         if number > self._completed_number:
-            self._completed_number, self._progress_at = number, now
+            self._completed_number = number
+            self._progress_at = now
         while self._marks and self._marks[0][1] <= number:
             self._marks.popleft()
 

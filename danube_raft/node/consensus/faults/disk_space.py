@@ -84,8 +84,11 @@ class DiskSpace(Collaborator):
         self.free_bytes = free_bytes
         required_bytes = max(self._state.config.low_space_bytes, 2 * self.last_snapshot_bytes)
         is_ample = free_bytes >= AMPLE_SPACE_FACTOR * required_bytes
-        self._free_and_spare_bytes = (-1, -1) if is_ample else (free_bytes, max(0, free_bytes - required_bytes))
-        is_low = free_bytes < required_bytes + (required_bytes // 8 if self.is_low else 0)
+        spare_bytes = max(0, free_bytes - required_bytes)
+        self._free_and_spare_bytes = (-1, -1) if is_ample else (free_bytes, spare_bytes)
+
+        hysteresis_bytes = required_bytes // 8 if self.is_low else 0
+        is_low = free_bytes < required_bytes + hysteresis_bytes
         if self._state.condition.set_fault(LOW_SPACE, free_bytes // MIB, is_active=is_low):
             log_fields = {"free_bytes": free_bytes, "wanted_bytes": required_bytes}
             if is_low:
@@ -129,4 +132,6 @@ def read_only_index(core: Core) -> int:
     if not core.passive:
         return -1
     has_caught_up = core.leader_id and 0 < min(core.log.leader_commit_index, core.log.last_index) <= core.commit_index
-    return core.commit_index if has_caught_up or core.membership.was_always_sole_voter else -1
+    if has_caught_up or core.membership.was_always_sole_voter:
+        return core.commit_index
+    return -1

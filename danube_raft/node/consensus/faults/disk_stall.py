@@ -46,25 +46,31 @@ class DiskStall(Collaborator):
         self._drain_ends_at = NEVER
         self._reserve_index = 0
         """The last index when the node started to use its reserve, or 0."""
-        self._target_index = self._target_deadline = 0
-        """A commit index of the leader, and the time from which a node that lacks it is behind."""
-        self._commit_index = self._commit_progress_at = 0
-        """The commit index, and when it last advanced or was at the end of the log."""
+        self._target_index = 0
+        """A commit index of the leader."""
+        self._target_deadline = 0
+        """The time from which a node that lacks `_target_index` is behind."""
+        self._commit_index = 0
+        self._commit_progress_at = 0
+        """When the commit index last advanced or was at the end of the log."""
 
     def run_housekeeping(self, core: Core, now: int) -> None:
-        state, condition = self._state, self._state.condition
+        state = self._state
+        condition = self._state.condition
         is_stalled = core.disk.is_stalled(now) and not core.passive
         if condition.set_fault(DISK_STALLED, is_active=is_stalled):
             if is_stalled:
                 log.warning("%s", DISK_STALLED.describe().text)
             elif not core.passive:
                 log.info("the disk of this node completes writes in time again")
+
         self._update_draining(core, now)
         self._update_blocked(core, now)
         state.is_draining = self._drain_ends_at != NEVER and not self._is_blocked
         is_moving_clients = self._is_blocked or state.is_draining
         condition.set_fault(BLOCKED_BY_DISK, is_active=is_moving_clients)
         condition.set_fault(WRITES_STALLED, is_active=self._have_writes_stalled(core, now) and not is_moving_clients)
+
         interval_ms = state.config.heartbeat_ms if is_stalled else 2 * state.config.election_max_ms
         needs_tests = is_stalled or (core.leader_id and len(core.configuration.members) > 1 and not core.passive)
         if needs_tests and core.disk.idle_ms(now) >= interval_ms:
@@ -73,14 +79,20 @@ class DiskStall(Collaborator):
 
     def _have_writes_stalled(self, core: Core, now: int) -> bool:
         if core.commit_index > self._commit_index or core.commit_index == core.log.last_index:
-            self._commit_index, self._commit_progress_at = core.commit_index, now
+            self._commit_index = core.commit_index
+            self._commit_progress_at = now
         is_commit_late = now - self._commit_progress_at > self._state.config.election_max_ms
         return is_commit_late and core.disk.is_overdue(now) and not core.passive
 
     def _update_draining(self, core: Core, now: int) -> None:
         is_at_limit = core.log.is_using_reserve and core.disk.is_frozen(now) and core.leader_id and not core.passive
-        self._reserve_index = (self._reserve_index or core.log.last_index) if is_at_limit else 0
-        if not 0 < self._reserve_index <= core.commit_index:
+        if not is_at_limit:
+            self._reserve_index = 0
+        elif not self._reserve_index:
+            self._reserve_index = core.log.last_index
+
+        is_reserve_committed = 0 < self._reserve_index <= core.commit_index
+        if not is_reserve_committed:
             self._drain_ends_at = NEVER
         elif self._drain_ends_at == NEVER:
             self._drain_ends_at = now + self._state.config.election_min_ms
@@ -88,18 +100,24 @@ class DiskStall(Collaborator):
                 log.warning("this node is moving its clients to other nodes because its disk has stalled")
 
     def _update_blocked(self, core: Core, now: int) -> None:
-        state, was_blocked = self._state, self._is_blocked
+        state = self._state
+        was_blocked = self._is_blocked
         is_behind = now >= self._target_deadline and core.commit_index < state.leader_commit_index
+        is_draining = self._drain_ends_at != NEVER
+
         if core.passive or not core.leader_id or core.role == "leader":
             self._is_blocked = False
-        elif now >= self._drain_ends_at or (was_blocked and self._drain_ends_at != NEVER):
+        elif now >= self._drain_ends_at or (was_blocked and is_draining):
             self._is_blocked = True
         elif core.commit_index >= self._target_index:
-            self._is_blocked &= is_behind
+            # A node that has reached its target late stays blocked, unless it has caught up completely.
+            if not is_behind:
+                self._is_blocked = False
             self._target_index = state.leader_commit_index
             self._target_deadline = now + state.config.election_min_ms // 2
         elif is_behind and core.disk.is_overdue(now, self._oldest_chunk_age_ms(now)):
             self._is_blocked = True
+
         if self._is_blocked and not was_blocked:
             log.warning("%s", BLOCKED_BY_DISK.describe().text)
         elif was_blocked and not self._is_blocked:

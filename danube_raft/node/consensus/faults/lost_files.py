@@ -32,7 +32,8 @@ class LostFiles(Collaborator):
         self._rejoin_at = NEVER
 
     def _on_file_check(self, message: FileCheck, now: int) -> None:
-        state, core = self._state, self._state.require_core()
+        state = self._state
+        core = self._state.require_core()
         if message.lost_file and state.condition.set_fault(LOST_FILE, message.lost_file, is_active=True):
             self._lost_file = message.lost_file
             log.error("%s: %s", state.config.data_dir, LOST_FILE.describe(self._lost_file).text)
@@ -40,7 +41,9 @@ class LostFiles(Collaborator):
             self._schedule_rejoin(core, now)
         if state.is_kv_state_loaded:
             # These bypass `kv_outbox` to precede a chain hash, with which a snapshot job starts to write.
-            state.outbox += [(KV, state.faults), (KV, message)] if message.lost_file else [(KV, message)]
+            if message.lost_file:
+                state.outbox.append((KV, state.faults))
+            state.outbox.append((KV, message))
 
     def role_changed(self, core: Core, role: Role, now: int) -> None:  # noqa: ARG002
         self._schedule_rejoin(core, now)

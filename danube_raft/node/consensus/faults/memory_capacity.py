@@ -29,7 +29,7 @@ class MemoryCapacities(Collaborator):
         self.local_messages = {MemoryCapacity: self._on_own_report}
         self.observed_raft_messages = {peer.HeartbeatReply: self._on_heartbeat_reply}
         self._node_id = node_id
-        self._own_report = MemoryCapacity(0, 0)
+        self._own_report = MemoryCapacity(capacity_bytes=0, state_bytes=0)
         """The last report of this node's kv-server."""
         self._capacity_and_expiry_by_peer: dict[int, tuple[int, int]] = {}
 
@@ -67,4 +67,5 @@ class MemoryCapacities(Collaborator):
         if not capacities:
             return UNKNOWN_CLUSTER_MEMORY
         capacity_bytes, node_id = min(capacities)
-        return ClusterMemory(capacity_bytes, node_id, self._own_report.state_bytes >= capacity_bytes)
+        is_full = self._own_report.state_bytes >= capacity_bytes
+        return ClusterMemory(capacity_bytes, node_id, is_full)

@@ -34,8 +34,10 @@ class SpareVoters(Collaborator):
         self.local_messages = {local.TransferLeadership: self._on_shutdown}
         self._state = state
         self._node_id = state.identity.node_id
-        self._target_index, self._target_set_at = 0, -NEVER
-        """A commit index of the leader that this node has yet to persist, and when it was current."""
+        self._target_index = 0
+        """A commit index of the leader that this node has yet to persist."""
+        self._target_set_at = -NEVER
+        """When `_target_index` was current."""
         self._caught_up_at = -NEVER
         """This node has persisted everything that it knew to be committed at that time."""
         self._is_stopping = False
@@ -49,8 +51,12 @@ class SpareVoters(Collaborator):
         if not core.leader_id:
             return
         persisted_index = min(core.commit_index, core.log.durable_index)
+        if persisted_index < self._target_index:
+            return
+
         # The core has no commit index of a leader until the history check has passed.
-        if persisted_index >= self._target_index and (core.role == "leader" or core.log.leader_commit_index):
+        knows_leader_commit = core.role == "leader" or core.log.leader_commit_index
+        if knows_leader_commit:
             self._target_index = max(core.commit_index, core.log.leader_commit_index)
             self._caught_up_at = now if persisted_index >= self._target_index else self._target_set_at
             self._target_set_at = now
@@ -68,13 +74,14 @@ class SpareVoters(Collaborator):
     def build_reply(self, core: Core, ping_time_ms: int, now: int) -> peer.VoterState:
         """Return this node's state, without the latencies."""
         group = self._best_group(core, self._healthy_groups(core, now)) if core.role == "leader" else ()
+        is_quorum = group and count_spare_voters(_voter_sets(core), group) >= 0
         return peer.VoterState(
-            ping_time_ms,
-            self._is_healthy(core, now),
-            -1 if core.passive else core.disk.last_latency_ms,
-            _voter_ids(core),
-            tuple(self.recent_replies(now)),
-            group if group and count_spare_voters(_voter_sets(core), group) >= 0 else (),
+            time_ms=ping_time_ms,
+            is_healthy=self._is_healthy(core, now),
+            disk_latency_ms=-1 if core.passive else core.disk.last_latency_ms,
+            voter_ids=_voter_ids(core),
+            reached_ids=tuple(self.recent_replies(now)),
+            counted_ids=group if is_quorum else (),
         )
 
     def recent_replies(self, now: int) -> dict[int, peer.VoterState]:
@@ -85,7 +92,8 @@ class SpareVoters(Collaborator):
 
     def _healthy_groups(self, core: Core, now: int) -> set[tuple[int, ...]]:
         """Groups of healthy voters that all reach each other. Every such group is part of one of them."""
-        replies, voter_ids = self.recent_replies(now), _voter_ids(core)
+        replies = self.recent_replies(now)
+        voter_ids = _voter_ids(core)
         links = {
             node_id: reply.reached_ids
             for node_id, reply in replies.items()
@@ -120,6 +128,7 @@ class SpareVoters(Collaborator):
         }
         if core.leader_id and self._has_older_voter(core):
             return status
+
         groups = self._healthy_groups(core, now)
         best_group = self._best_group(core, groups)
         status["spare_voters"] = count_spare_voters(voter_sets, best_group)

@@ -66,18 +66,24 @@ class HistoryCheck(Collaborator):
         self._state = state
         self._process_deferred_message = process_deferred
         self._on_check_restart = on_check_restart
-        self._term = self._leader_id = self._leader_nonce = 0
+
+        self._term = 0
+        self._leader_id = 0
+        self._leader_nonce = 0
+        """The leader's nonce in its heartbeats and entries. It is 0 up to 0.3.0."""
         self._header_nonce = 0
         """The leader's nonce in the header of all its messages. It is 0 up to 0.5.0, unlike `_leader_nonce`."""
         self._leader_contact_at = 0
         self._has_passed = False
         self._deferred_messages: deque[tuple[peer.Header, peer.Message]] = deque(maxlen=MAX_DEFERRED_MESSAGES)
+
         self._request_id = state.boot_nonce // 2
         """Identifies the current request. It starts at a random value, so a reply to an earlier boot never matches."""
         self._compare_log_request: peer.CompareLog | None = None
         self._retry_at = 0
         self._is_awaiting_log_writer = False
         """Whether the log-writer has yet to respond to the current request."""
+
         self._last_append_entries: peer.AppendEntries | None = None
         """The newest deferred AppendEntries, unless this node has rejected it."""
         self._compared_entry_index = 0
@@ -94,10 +100,13 @@ class HistoryCheck(Collaborator):
             self._restart_check(header, message.boot_nonce)
         self._leader_contact_at = now
         self._state.leader_commit_index = message.commit_index
+
         # With an old leader, a log without entries has nothing to compare.
-        if self._has_passed or (not message.boot_nonce and core.log.last_index == core.log.purged_index):
+        is_old_leader = not message.boot_nonce
+        if self._has_passed or (is_old_leader and core.log.last_index == core.log.purged_index):
             self._has_passed = True
             return True
+
         if core.role == "leader" and header.term == core.term:
             log.error(
                 "node %d is also the leader of term %d, so a voter has lost its data",
@@ -116,7 +125,8 @@ class HistoryCheck(Collaborator):
         if not self._is_from_current_leader(header, now):
             return False
         # An old leader sends a snapshot if it has purged the entries to compare. The log-writer compares its chain.
-        self._has_passed = self._has_passed or not self._leader_nonce
+        if not self._leader_nonce:
+            self._has_passed = True
         return self._has_passed
 
     def admit_read_index(self, header: peer.Header, message: peer.ForwardReadReply, now: int) -> bool:
@@ -136,11 +146,17 @@ class HistoryCheck(Collaborator):
         )
 
     def _restart_check(self, header: peer.Header, leader_nonce: int) -> None:
-        self._term, self._leader_id, self._leader_nonce = header.term, header.sender, leader_nonce
+        self._term = header.term
+        self._leader_id = header.sender
+        self._leader_nonce = leader_nonce
         self._header_nonce = header.boot_nonce
-        self._has_passed = self._is_awaiting_log_writer = False
+
+        self._has_passed = False
+        self._is_awaiting_log_writer = False
         self._deferred_messages.clear()
-        self._compare_log_request, self._last_append_entries, self._retry_at = None, None, 0
+        self._compare_log_request = None
+        self._last_append_entries = None
+        self._retry_at = 0
         self._request_id += 1
         self._state.leader_term_starts = b""
         self._on_check_restart()
@@ -165,16 +181,19 @@ class HistoryCheck(Collaborator):
             self._send_request(self._compare_log_request, now)
 
     def _mark_check_passed(self, core: Core, now: int) -> None:
-        self._has_passed, self._last_append_entries = True, None
+        self._has_passed = True
+        self._last_append_entries = None
         while self._deferred_messages:
             self._process_deferred_message(core, *self._deferred_messages.popleft(), now)
 
     # ---------------------------------------------------------------- comparing outlines
 
     def _request_log_outline(self, core: Core, index: int, now: int) -> None:
-        self._compare_log_request, self._is_awaiting_log_writer = None, True
+        self._compare_log_request = None
+        self._is_awaiting_log_writer = True
         self._request_id += 1
-        if outline := _build_or_request_outline(self._state, core, local.GetOutline(0, self._request_id, index)):
+        request = local.GetOutline(follower_id=0, id=self._request_id, index=index)
+        if outline := _build_or_request_outline(self._state, core, request):
             self._on_outline(outline, now)
 
     def _on_outline(self, outline: local.Outline, now: int) -> None:
@@ -200,15 +219,16 @@ class HistoryCheck(Collaborator):
     def _on_reply(self, core: Core, header: peer.Header, reply: peer.CompareLogReply, now: int) -> bool:
         """Evaluate the leader's outline. Raises HistoryConflict."""
         request = self._compare_log_request
-        if (
-            request is None
-            or reply.id != request.id
-            or not (self._is_from_current_leader(header, now) and self._is_check_pending(core))
-        ):
+        if request is None or reply.id != request.id:
             return True
-        own_outline, leader_outline = _unpack_log_outline(request), _unpack_log_outline(reply)
+        if not self._is_from_current_leader(header, now) or not self._is_check_pending(core):
+            return True
+
+        own_outline = _unpack_log_outline(request)
+        leader_outline = _unpack_log_outline(reply)
         if conflict_index := find_conflict(own_outline, leader_outline, core.commit_index, request.index):
             raise HistoryConflict.at(conflict_index, self._leader_id)
+
         last_common_index = last_shared_index(own_outline, leader_outline)
         if 0 < last_common_index < request.index:
             self._request_log_outline(core, last_common_index, now)
@@ -223,14 +243,17 @@ class HistoryCheck(Collaborator):
         append_entries = self._last_append_entries
         if append_entries is None:
             return
+
         shared_entries = [
             entry
             for entry in append_entries.entries
             if entry.index > core.log.purged_index and core.log.term_at(entry.index) == entry.term
         ]
         index = core.log.find_conflict_by_term(append_entries.prev_index, append_entries.prev_term)
+
         if shared_entries:
-            self._is_awaiting_log_writer, self._compared_entry_index = True, shared_entries[-1].index
+            self._is_awaiting_log_writer = True
+            self._compared_entry_index = shared_entries[-1].index
             self._state.outbox.append((LOG, local.CompareEntry(self._request_id, shared_entries[-1])))
         elif index > core.log.purged_index:
             self._request_entry_resend(core, index, now)
@@ -259,9 +282,16 @@ class HistoryCheck(Collaborator):
         """Reject the last AppendEntries, so that the leader resends its entries from `index` on."""
         if self._last_append_entries is not None and now >= self._retry_at:
             # The reply is not counted, so the leader does not conclude that this node has lost entries.
-            rejected_index, hint_term = self._last_append_entries.prev_index, core.log.term_at(index - 1) or 0
-            self._state.send(self._leader_id, peer.AppendReply(False, rejected_index, index - 1, hint_term, False))
-            self._last_append_entries, self._retry_at = None, now + self._state.config.heartbeat_ms
+            rejection = peer.AppendReply(
+                success=False,
+                match_index=self._last_append_entries.prev_index,
+                hint_index=index - 1,
+                hint_term=core.log.term_at(index - 1) or 0,
+                counted=False,
+            )
+            self._state.send(self._leader_id, rejection)
+            self._last_append_entries = None
+            self._retry_at = now + self._state.config.heartbeat_ms
 
 
 class HistoryResponder(Collaborator):
@@ -283,11 +313,8 @@ class HistoryResponder(Collaborator):
     def _on_request(self, core: Core, header: peer.Header, request: peer.CompareLog, now: int) -> bool:
         """Respond, or request the outline from the log-writer, which got the no-op before any follower could."""
         pending_request = (core.term, request)
-        if (
-            core.role == "leader"
-            and header.term == core.term
-            and self._pending_requests.get(header.sender) != pending_request
-        ):
+        is_leader_of_term = core.role == "leader" and header.term == core.term
+        if is_leader_of_term and self._pending_requests.get(header.sender) != pending_request:
             self._pending_requests[header.sender] = pending_request
             outline_request = local.GetOutline(header.sender, request.id, request.index)
             if outline := _build_or_request_outline(self._state, core, outline_request):
@@ -303,6 +330,7 @@ class HistoryResponder(Collaborator):
         core = self._state.require_core()
         if core.role != "leader" or term != core.term:
             return
+
         conflict_index = find_conflict(
             _unpack_log_outline(request), _unpack_log_outline(outline), request.commit_index, request.index
         )

@@ -44,16 +44,25 @@ class LogHashes:
 
     def record_ack(self, ack: local.Durable) -> None:
         self.earlier_reports.appendleft((self.last_index, self.chain))
-        self.last_index, self.chain, self.term_starts = ack.last_index, ack.chain, ack.term_starts or self.term_starts
+        self.last_index = ack.last_index
+        self.chain = ack.chain
+        if ack.term_starts:
+            self.term_starts = ack.term_starts
 
     def build_outline(self, core: Core, request: local.GetOutline) -> local.Outline | None:
         """Return the reply to `request`, or None if only the log-writer can."""
         # The indexes differ while a truncation of entries on disk is pending.
         if not self.term_starts or self.last_index != core.log.durable_index:
             return None
-        chain = self.chain if request.index == self.last_index else b""
-        if request.index < self.last_index and not (chain := self._rehash_durable_entry(core, request.index)):
-            return None
+
+        chain = b""
+        if request.index == self.last_index:
+            chain = self.chain
+        elif request.index < self.last_index:
+            chain = self._rehash_durable_entry(core, request.index)
+            if not chain:
+                return None
+
         term_starts = unpack_term_starts(self.term_starts)
         for position in extend_chain(core, self.chain):
             if position.term != term_starts[-1].term:

@@ -73,16 +73,20 @@ class LeaderChanges(Collaborator):
             peer.TimeoutNow: self._on_election_message,
             peer.HeartbeatReply: self._on_heartbeat_reply,
         }
-        self._leader_change_count = self._unplanned_change_count = 0
+        self._leader_change_count = 0
+        self._unplanned_change_count = 0
         self._config = config
         self._node_id = node_id
         self._nodes = nodes
-        self._leader_id = self._term = 0
-        """The last known leader, and its term."""
+
+        self._leader_id = 0
+        """The last known leader."""
+        self._term = 0
+        """The term of that leader."""
         self._leader_loss_cause: _LeaderChangeCause | None = None
         """When and why the leader was lost; None while there is a leader."""
-        self._last_process_pause = self._last_leader_transfer = _NO_LEADER_CHANGE_CAUSE
-        """The time and description of the last pause and of the last transfer."""
+        self._last_process_pause = _NO_LEADER_CHANGE_CAUSE
+        self._last_leader_transfer = _NO_LEADER_CHANGE_CAUSE
         self._leader_disconnected_at = -1
         """When the connection to the leader was last closed."""
         self._recent_events: deque[_LoggedEvent] = deque(maxlen=MAX_RECENT_EVENTS)
@@ -114,21 +118,23 @@ class LeaderChanges(Collaborator):
 
     def _on_election_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:  # noqa: ARG002
         """Record an election message. Messages of an election that is already decided are ignored."""
-        is_transfer = (isinstance(message, peer.TimeoutNow) and header.term == self._term) or (
-            isinstance(message, peer.RequestVote) and message.transfer and header.term > self._term
-        )
-        if is_transfer and isinstance(message, peer.RequestVote) and message.is_takeover:
+        starts_transfer = isinstance(message, peer.TimeoutNow) and header.term == self._term
+        continues_transfer = isinstance(message, peer.RequestVote) and message.transfer and header.term > self._term
+        if not (starts_transfer or continues_transfer):
+            return
+
+        if isinstance(message, peer.RequestVote) and message.is_takeover:
             self._record_takeover(header.sender, now)
-        elif is_transfer and self._leader_id != self._node_id:
+        elif self._leader_id != self._node_id:
             reason = _SLOW_LEADER_REASONS.get(message.cause, "") if isinstance(message, peer.TimeoutNow) else ""
             self._last_leader_transfer = _LeaderChangeCause(
                 now,
                 f"{self._nodes.describe_node(self._leader_id)} handed over leadership{reason}",
                 OTHER_CAUSE if reason else PLANNED_TRANSFER,
             )
-        elif is_transfer and self._last_leader_transfer is _NO_LEADER_CHANGE_CAUSE:
+        elif self._last_leader_transfer is _NO_LEADER_CHANGE_CAUSE:
             self._last_leader_transfer = _LeaderChangeCause(now, "it handed over leadership", PLANNED_TRANSFER)
-        elif is_transfer:
+        else:
             self._last_leader_transfer = self._last_leader_transfer._replace(time_ms=now)
 
     def _on_heartbeat_reply(self, core: Core, header: peer.Header, reply: peer.HeartbeatReply, now: int) -> None:  # noqa: ARG002
@@ -148,9 +154,15 @@ class LeaderChanges(Collaborator):
                 _, cause, code = self._leader_loss_cause
                 text = f"this node lost leadership in term {self._term}: {cause}"
                 self._log_event(_LoggedEvent(now, self._term, "lost", text, code, self._node_id))
-        if not role.leader_id or self._leader_loss_cause is None:
-            return
-        (leader_lost_at, cause, code), self._leader_loss_cause = self._leader_loss_cause, None
+
+        if role.leader_id and self._leader_loss_cause is not None:
+            loss_cause = self._leader_loss_cause
+            self._leader_loss_cause = None
+            self._record_new_leader(role, loss_cause, now)
+
+    def _record_new_leader(self, role: local.Role, loss_cause: _LeaderChangeCause, now: int) -> None:
+        """Log and count the end of a time without a known leader. The leader may be the same as before."""
+        leader_lost_at, cause, code = loss_cause
         leader_name = "this node" if role.leader_id == self._node_id else self._nodes.describe_node(role.leader_id)
         duration = _format_seconds(now - leader_lost_at)
         if not self._leader_id:
@@ -164,10 +176,16 @@ class LeaderChanges(Collaborator):
             prefix = "this node lost leadership: " if self._leader_id == self._node_id else ""
             text = f"{leader_name} was elected for term {role.term} within {duration}: {prefix}{cause}"
         self._log_event(_LoggedEvent(now, role.term, event, text, code, role.leader_id))
-        self._leader_change_count += role.leader_id != self._leader_id
-        self._unplanned_change_count += self._leader_id not in (0, role.leader_id) and code != PLANNED_TRANSFER
-        self._leader_id, self._term = role.leader_id, role.term
-        self._last_leader_transfer = self._last_process_pause = _NO_LEADER_CHANGE_CAUSE
+
+        if role.leader_id != self._leader_id:
+            self._leader_change_count += 1
+            if self._leader_id and code != PLANNED_TRANSFER:
+                self._unplanned_change_count += 1
+
+        self._leader_id = role.leader_id
+        self._term = role.term
+        self._last_leader_transfer = _NO_LEADER_CHANGE_CAUSE
+        self._last_process_pause = _NO_LEADER_CHANGE_CAUSE
 
     def _explain_leader_change(self, core: Core, now: int) -> _LeaderChangeCause:
         if not self._leader_id:
@@ -186,7 +204,8 @@ class LeaderChanges(Collaborator):
         was_paused = now - self._last_process_pause.time_ms < MAX_LEADER_CHANGE_CAUSE_AGE_MS
         if self._leader_id == self._node_id:
             return self._last_process_pause.description if was_paused else self._explain_step_down(core, now)
-        if was_paused and not self._is_after_process_pause(now - (self._nodes.silent_ms(self._leader_id, now) or 0)):
+        last_contact_at = now - (self._nodes.silent_ms(self._leader_id, now) or 0)
+        if was_paused and not self._is_after_process_pause(last_contact_at):
             return f"this node missed the leader's heartbeats because {self._last_process_pause.description}"
         return self._explain_leader_loss(now)
 
@@ -196,18 +215,15 @@ class LeaderChanges(Collaborator):
             return "files of its data directory were removed"
         if core.disk.is_overdue(now):
             return f"an fsync on its disk has been pending for {_format_seconds(core.disk.pending_ms(now))}"
+
         voters = core.configuration.voters
         if self._node_id not in voters:
             return "it is no longer a voter"
         unreachable_ids = [voter_id for voter_id in voters if not self._nodes.is_reachable(voter_id, now)]
         # An unreachable minority is not the cause: it may have been down for days.
         if 2 * len(unreachable_ids) >= len(voters):
-            return " and ".join(
-                self._describe_silent_node(voter_id, now)
-                if self._nodes.is_silent(voter_id, now)
-                else f"{self._nodes.describe_node(voter_id)} is not receiving its messages"
-                for voter_id in unreachable_ids
-            )
+            return " and ".join(self._describe_unreachable_node(voter_id, now) for voter_id in unreachable_ids)
+
         if core.term == self._term:
             return "a quorum did not respond to its heartbeats in time"
         return "other nodes started a newer term"
@@ -222,8 +238,14 @@ class LeaderChanges(Collaborator):
             return self._describe_silent_node(self._leader_id, now)
         return f"{leader_name} stepped down, or other nodes have lost contact with it"
 
+    def _describe_unreachable_node(self, node_id: int, now: int) -> str:
+        if self._nodes.is_silent(node_id, now):
+            return self._describe_silent_node(node_id, now)
+        return f"{self._nodes.describe_node(node_id)} is not receiving its messages"
+
     def _describe_silent_node(self, node_id: int, now: int) -> str:
-        name, silent_ms = self._nodes.describe_node(node_id), self._nodes.silent_ms(node_id, now)
+        name = self._nodes.describe_node(node_id)
+        silent_ms = self._nodes.silent_ms(node_id, now)
         return f"{name} was silent" if silent_ms is None else f"{name} was silent for {_format_seconds(silent_ms)}"
 
     def _log_event(self, line: _LoggedEvent) -> None:

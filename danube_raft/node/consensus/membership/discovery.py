@@ -108,44 +108,51 @@ class Discovery(Collaborator):
 
     def __post_init__(self) -> None:
         self.non_member_messages = dict.fromkeys((peer.GetNodeInfo, peer.PrepareInit, peer.Invite), self._on_request)
-        boot = self._boot = self._state.boot
+        boot = self._state.boot
+        self._boot = boot
         self._config = boot.config
         self._identity = boot.identity
-        member_kind = LEARNER if boot.bootstrap_record is not None and boot.bootstrap_record.learner else VOTER
+
+        record = boot.bootstrap_record
+        is_learner = record is not None and record.learner
+        needs_reservation = record is not None and _has_joined_by_reservation(record, self._identity.node_id)
         own_row = configured_etcd_member(self._config, self._identity.node_id)
         self._join_message = peer.Join(
-            member_kind,
-            self._config.raft_address,
-            self._config.client_address,
-            boot.replaces,
-            self._identity.key,
-            FEATURE_LEVEL,
-            own_row.name,
-            own_row.peer_urls,
-            own_row.client_urls,
-            boot.bootstrap_record is not None
-            and _has_joined_by_reservation(boot.bootstrap_record, self._identity.node_id),
+            kind=LEARNER if is_learner else VOTER,
+            raft_addr=self._config.raft_address,
+            client_addr=self._config.client_address,
+            replaces=boot.replaces,
+            key=self._identity.key,
+            feature_level=FEATURE_LEVEL,
+            name=own_row.name,
+            peer_urls=own_row.peer_urls,
+            client_urls=own_row.client_urls,
+            needs_reservation=needs_reservation,
         )
+
         self._has_reported_missing_reservation = False
         self._is_connectable = is_address(self._address)
         self._has_sent_join = False
         policy = self._config.access_policy
         self._follows_peer_urls = policy.trusts_stored_peer_urls and has_peer_url(own_row.peer_urls, self._address)
-        self._next_query_at = self._next_join_due_at = 0
+
+        self._next_query_at = 0
+        self._next_join_due_at = 0
         self._exit_at = NEVER
         self._key_recipients: set[str] | None = None
         self._foreign_seeds: dict[str, _ForeignSeed] = {}
         """By address."""
 
     def _report_rival_clusters(self, now: int) -> None:
-        other_cluster = replaced_address = ""
+        other_cluster = ""
+        replaced_address = ""
         for address, seed in list(self._foreign_seeds.items()):
             if now >= seed.expires_at:
                 del self._foreign_seeds[address]
             elif seed.is_rival and seed.cluster_id in self._replacement_check.list_replaced_ids():
                 replaced_address = address
-            elif seed.is_rival:
-                other_cluster = other_cluster or (
+            elif seed.is_rival and not other_cluster:
+                other_cluster = (
                     f"the seed node {address} belongs to another cluster ({seed.cluster_id}), which has a leader; "
                     f"this node belongs to cluster {self._identity.cluster_id}"
                 )
@@ -163,14 +170,14 @@ class Discovery(Collaborator):
             return ""
         peer_urls = self._latest_configuration(core).peer_urls(self._identity.node_id)
         address = first_peer_address(peer_urls)
-        return address if is_address(address) and not has_peer_url(peer_urls, self._address) else ""
+        must_move = is_address(address) and not has_peer_url(peer_urls, self._address)
+        return address if must_move else ""
 
     def _latest_configuration(self, core: Core) -> Configuration:
         """Return the last configuration in the log, committed or not, unless another node has reported a later one."""
         index, remote_configuration = self._nodes.remote_configuration
-        is_remote_later = (
-            index > core.membership.committed[0] and core.membership.configuration_at(index) == core.configuration
-        )
+        committed_index = core.membership.committed.entry_index
+        is_remote_later = index > committed_index and core.membership.configuration_at(index) == core.configuration
         return remote_configuration if is_remote_later else core.configuration
 
     def _move_to(self, core: Core, address: str, now: int) -> None:
@@ -202,8 +209,10 @@ class Discovery(Collaborator):
                 "connect: advertise the node's host and a fixed port"
             )
         if core.role != "leader" and self._is_about_to_exit(core, now):
-            self._next_query_at = self._next_join_due_at = NEVER
+            self._next_query_at = NEVER
+            self._next_join_due_at = NEVER
             return
+
         self._restore_moved_address(core, now)
         self._send_queries(core, now)
         if self._config.has_key_delivery:
@@ -220,11 +229,13 @@ class Discovery(Collaborator):
         if own_member is not None and is_listed and not self._should_publish(configuration, own_member):
             self._next_join_due_at = NEVER
             return
+
         if now < self._next_join_due_at < NEVER:
             return
         self._next_join_due_at = now + JOIN_INTERVAL_MS
         if is_listed and self._follows_peer_urls and not core.leader_id:
             return  # the address may have been updated while this node was offline
+
         self._has_sent_join = True
         if core.role == "leader":
             self._member_changes.on_join(core, self._identity.node_id, self._join_message, now)
@@ -246,14 +257,17 @@ class Discovery(Collaborator):
 
     def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
         """Report the committed table of etcd members, or the newest table while no entry is known to be committed."""
-        index, configuration = core.membership.committed
-        configuration = configuration if index else core.configuration
-        members, node_id = etcd_members.list_members(configuration), self._identity.node_id
+        index, committed_configuration = core.membership.committed
+        configuration = committed_configuration if index else core.configuration
+        members = etcd_members.list_members(configuration)
+        node_id = self._identity.node_id
         own_member = configuration.member(node_id)
-        # A node that has yet to join is going to take the member ID that is listed with its address.
-        own_rows = [row for row in members if row["node_id"] == node_id] or [
-            row for row in members if has_peer_url(row["peer_urls"], self._address)
-        ]
+
+        own_rows = [row for row in members if row["node_id"] == node_id]
+        if not own_rows:
+            # A node that has yet to join is going to take the member ID that is listed with its address.
+            own_rows = [row for row in members if has_peer_url(row["peer_urls"], self._address)]
+
         return {
             "etcd_members": members,
             "etcd_cluster_id": configuration.etcd_cluster_id or self._identity.cluster_id,
@@ -268,18 +282,22 @@ class Discovery(Collaborator):
             seed for seed in self._config.seed_nodes if normalize_address(seed) not in normalized_addresses
         }
         urgent_addresses = self._nodes.addresses_to_recheck | self._nodes.routes.addresses_with_alternatives
-        target_addresses |= urgent_addresses | {self._updated_address(core)} - {""}
+        target_addresses |= urgent_addresses
+        if updated_address := self._updated_address(core):
+            target_addresses.add(updated_address)
         # The only member has no node to find, and an unrelated node may have taken its previous port.
         if not core.leader_id and (known_addresses or self._has_peers):
             # Include a leader that moved while this node was offline: a non-member cannot join without its address.
             members = (*self._nodes.configuration.members, *self._nodes.remote_configuration.configuration.members)
             target_addresses |= known_addresses | {member.raft_addr for member in members}
         target_addresses = {address for address in target_addresses if not is_same_address(address, self._address)}
+
         # Query faster while a move is unconfirmed, because requests to a moved leader go to the unconfirmed address.
         interval_ms = SEED_QUERY_INTERVAL_MS if core.leader_id and not urgent_addresses else QUERY_INTERVAL_MS
+        is_scheduled_too_late = self._next_query_at > now + interval_ms
         if not target_addresses:
             self._next_query_at = NEVER
-        elif now >= self._next_query_at or self._next_query_at > now + interval_ms:
+        elif now >= self._next_query_at or is_scheduled_too_late:
             self._next_query_at = now + interval_ms
             for address in sorted(target_addresses):
                 self._queries.identify(address)
@@ -300,15 +318,19 @@ class Discovery(Collaborator):
         if isinstance(reply, NotRaftPort):
             self._queries.record_reply(reply.address, reply, now)
         elif isinstance(reply.message, peer.NodeInfo):
-            dialed_address, header, info = reply.envelope[0].decode(), reply.header, reply.message
+            dialed_address = reply.envelope[0].decode()
+            header = reply.header
+            info = reply.message
             self._replacement_check.on_node_info(dialed_address, info)
             address = self._nodes.record_route(dialed_address, info, now)
+
             is_boot_query = info.nonce == self._state.boot_nonce
             if is_boot_query:
                 self._copy_check.on_boot_identified(core, dialed_address, header, info)
             self._boots.on_node_info(core, dialed_address, header, now)
             if info.nonce == REPLACEMENT_QUERY_NONCE:
                 return
+
             if self._boots.is_responder(header):
                 self._copy_check.on_member_info(core, info)
             if not is_boot_query:
@@ -317,12 +339,14 @@ class Discovery(Collaborator):
                 self._on_node_info(core, address, header, info, now)
 
     def _on_node_info(self, core: Core, address: str, header: peer.Header, info: peer.NodeInfo, now: int) -> None:
-        if (info.node_id, header.boot_nonce) == (self._identity.node_id, self._state.boot_nonce):
+        is_own_reply = (info.node_id, header.boot_nonce) == (self._identity.node_id, self._state.boot_nonce)
+        if is_own_reply:
             new_address = self._updated_address(core)
             if new_address and address in self._nodes.routes.list_addresses(new_address):
                 self._move_to(core, new_address, now)
         if info.node_id == self._identity.node_id or not info.cluster_id:
             return
+
         if info.cluster_id == self._identity.cluster_id:
             self._foreign_seeds.pop(address, None)
             if not self._boots.request_address(header, info.raft_addr, now):
@@ -351,7 +375,8 @@ class Discovery(Collaborator):
         return any(address in self._nodes.routes.list_addresses(each)[1:] for each in self._nodes.addresses.values())
 
     def _warn_if_reservation_is_missing(self, core: Core) -> None:
-        configuration, address = self._newest_configuration(core), self._address
+        configuration = self._newest_configuration(core)
+        address = self._address
         last_change = _find_last_change(configuration, address)
         is_missing = (
             self._join_message.needs_reservation
@@ -372,30 +397,33 @@ class Discovery(Collaborator):
 
     def _on_request(self, incoming: FromPeer, message: _Request, now: int) -> bool:
         """Reply to a request for this node's identity, or to a request to join a cluster."""
-        identity, core, request_header = self._identity, self._state.core, incoming.header
+        identity = self._identity
+        core = self._state.core
+        request_header = incoming.header
         if isinstance(message, peer.GetNodeInfo):
             reply: peer.Message = self._node_info(core, message.nonce)
             self._boots.on_query(request_header, now)
         else:
             reply = reply_to_prepare_init(identity, self._boot.bootstrap_record, request_header, message)
-        header = self._state.make_header(request_header.sender, 0 if core is None else core.term)
+        term = 0 if core is None else core.term
+        header = self._state.make_header(request_header.sender, term)
         self._state.outbox.append((PEERS, (incoming.envelope, peer.pack(header, reply))))
         return True
 
     def _node_info(self, core: Core | None, nonce: int) -> peer.NodeInfo:
         index, configuration = (0, Configuration()) if core is None else core.membership.committed
         return peer.NodeInfo(
-            self._identity.node_id,
-            self._identity.cluster_id,
-            self._address,
-            self._config.client_address,
-            self._config.seed_nodes,
-            core is not None and core.log.last_index > 0,
-            0 if core is None else core.leader_id,
-            nonce,
-            pack_configuration(configuration),
-            index,
-            self._identity.key,
+            node_id=self._identity.node_id,
+            cluster_id=self._identity.cluster_id,
+            raft_addr=self._address,
+            client_addr=self._config.client_address,
+            seed_nodes=self._config.seed_nodes,
+            initialised=core is not None and core.log.last_index > 0,
+            leader_id=0 if core is None else core.leader_id,
+            nonce=nonce,
+            configuration=pack_configuration(configuration),
+            configuration_index=index,
+            key=self._identity.key,
             latest_configuration=b"" if core is None else pack_configuration(core.configuration),
             latest_configuration_index=0 if core is None else core.membership.latest_index,
         )
@@ -427,6 +455,7 @@ class Discovery(Collaborator):
         _, committed_configuration = core.membership.committed
         if committed_configuration.member(node_id) is None and not was_removed(node_id, newest_configuration):
             return  # it is not a member yet
+
         for member in newest_configuration.members:
             if is_same_address(member.raft_addr, self._address):
                 raise RaftStateLost(

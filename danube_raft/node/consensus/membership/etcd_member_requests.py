@@ -80,23 +80,29 @@ class EtcdMemberRequests:
             if not op.is_repeat:
                 raise MembersChanging(CHANGE_IN_PROGRESS_MESSAGE)
             return build_progress(0, "", WAITING_FOR_COMMIT_MESSAGE)
+
         members = etcd_members.list_members(core.configuration)
         member = next((member for member in members if member["member_id"] == op.member_id), None)
         if op.action == "add":
             return self._add(core, op, members, now) if member is None else self._confirm_add(op, member, now)
         if member is None and op.action == "remove" and op.is_repeat:
-            return build_progress(0, "", "")
-        if member is None or (op.action == "transfer" and (member["is_learner"] or not member["node_id"])):
-            raise MemberNotFound(f"there is no {'voter' if member else 'member'} with the ID {op.member_id:x}")
+            return build_progress(node_id=0, address="", wait_reason="")
+        if member is None:
+            raise MemberNotFound(f"there is no member with the ID {op.member_id:x}")
+
+        is_reservation = not member["node_id"]
+        is_voter = not is_reservation and not member["is_learner"]
+        if op.action == "transfer" and not is_voter:
+            raise MemberNotFound(f"there is no voter with the ID {op.member_id:x}")
         if op.action == "update":
             return self._update(core, op, member, now)
         if op.action == "promote":
-            if member["node_id"] and not member["is_learner"]:
-                if not op.is_repeat:
-                    raise Rejected(cluster_operations.NOT_A_LEARNER)
-            elif not self._nodes.is_reachable(member["node_id"], now):
+            if is_voter and not op.is_repeat:
+                raise Rejected(cluster_operations.NOT_A_LEARNER)
+            if not is_voter and not self._nodes.is_reachable(member["node_id"], now):
                 return build_progress(member["node_id"], "", WAITING_FOR_CATCH_UP_MESSAGE, core.log.last_index)
-        if not member["node_id"]:
+
+        if is_reservation:
             return self.remove_reservation(core, EtcdMember(op.member_id, peer_urls=tuple(member["peer_urls"])), now)
         return ChangeMembersOp(action=op.action, node=str(member["node_id"]))
 
@@ -106,10 +112,12 @@ class EtcdMemberRequests:
         reservation = EtcdMember(op.member_id, peer_urls=tuple(sorted(op.peer_urls)), joins_as_learner=op.learner)
         _check_peer_urls(core, reservation)
         check_leader_is_connectable(self._state.config)
-        if op.learner and 0 < self._state.config.etcd_max_learners <= sum(member["is_learner"] for member in members):
+        learners = [member for member in members if member["is_learner"]]
+        if op.learner and 0 < self._state.config.etcd_max_learners <= len(learners):
             raise Rejected(cluster_operations.TOO_MANY_LEARNERS)
         if len(core.configuration.reservations) >= MAX_RESERVATIONS:
             raise Rejected(cluster_operations.TOO_MANY_RESERVATIONS)
+
         self._change_rows(core, etcd_members.with_row(core.configuration, reservation), now)
         log.info("reserved member %x for %s", op.member_id, ",".join(reservation.peer_urls))
         self._find_waiting_node(op, now)
@@ -119,7 +127,8 @@ class EtcdMemberRequests:
         """Report that the member is listed. The reply has a node ID if the member's node is already running."""
         if not op.is_repeat:
             raise MemberExists(f"the member ID {op.member_id:x} is in use")
-        return build_progress(member["node_id"] or self._find_waiting_node(op, now), "", "")
+        node_id = member["node_id"] or self._find_waiting_node(op, now)
+        return build_progress(node_id, address="", wait_reason="")
 
     def _find_waiting_node(self, op: ChangeEtcdMembersOp, now: int) -> int:
         """Query the first peer URLs. Returns the ID of a node that has responded there and has no log yet, or 0."""
@@ -131,9 +140,10 @@ class EtcdMemberRequests:
 
     def _update(self, core: Core, op: ChangeEtcdMembersOp, member: EtcdMemberStatus, now: int) -> MemberChangeProgress:
         if member["peer_urls"] == op.peer_urls:
-            return build_progress(member["node_id"], "", "")
+            return build_progress(member["node_id"], address="", wait_reason="")
         stored_rows = (row for row in core.configuration.etcd_members if row.member_id == op.member_id)
-        new_row = next(stored_rows, EtcdMember(op.member_id, member["node_id"]))._replace(peer_urls=op.peer_urls)
+        old_row = next(stored_rows, EtcdMember(op.member_id, member["node_id"]))
+        new_row = old_row._replace(peer_urls=op.peer_urls)
         _check_peer_urls(core, new_row)
         self._change_rows(core, etcd_members.with_row(core.configuration, new_row), now)
         log.info("the peer URLs of member %x are %s", op.member_id, ",".join(op.peer_urls))
@@ -145,7 +155,10 @@ class EtcdMemberRequests:
         rows = tuple(row for row in configuration.etcd_members if row.member_id != reservation.member_id)
         reason = f"the reservation of member {reservation.member_id:x}, by an operator"
         addresses = sorted(peer_url_addresses(reservation.peer_urls))
-        changes = [MemberChangeRecord(0, "removed", 0, address, reason) for address in addresses[:MAX_TRACKED_URLS]]
+        changes = [
+            MemberChangeRecord(wall_ms=0, action="removed", node_id=0, raft_addr=address, reason=reason)
+            for address in addresses[:MAX_TRACKED_URLS]
+        ]
         self._member_changes.start_change(core, configuration.members, changes, force=True, now=now, rows=rows)
         return build_progress(0, "", WAITING_FOR_COMMIT_MESSAGE)
 

@@ -68,16 +68,19 @@ def _build_status(row: EtcdMember, is_learner: bool) -> EtcdMemberStatus:
 def used_addresses(configuration: Configuration, except_member_id: int) -> set[str]:
     """Return the normalized Raft addresses that the other members and reservations have or list."""
     other_rows = [row for row in configuration.etcd_members if row.member_id != except_member_id]
-    return normalize_addresses(peer_url_addresses(url for row in other_rows for url in row.peer_urls)) | {
+    listed_addresses = normalize_addresses(peer_url_addresses(url for row in other_rows for url in row.peer_urls))
+    raft_addresses = {
         normalize_address(member.raft_addr)
         for member in configuration.members
         if member_row(configuration, member.node_id).member_id != except_member_id
     }
+    return listed_addresses | raft_addresses
 
 
 def with_row(configuration: Configuration, new_row: EtcdMember) -> Rows:
     """Return the table with this row, in place of any row with the same member ID."""
-    return tuple(sorted([new_row, *[row for row in configuration.etcd_members if row.member_id != new_row.member_id]]))
+    other_rows = [row for row in configuration.etcd_members if row.member_id != new_row.member_id]
+    return tuple(sorted([new_row, *other_rows]))
 
 
 def has_valid_attributes(join: Join) -> bool:

@@ -70,7 +70,8 @@ class JoiningNode:
         self.join = join
         """The node's latest Join."""
         self.replaced_node_ids = replaced_node_ids
-        self.last_join_at = self._catch_up_round_started_at = now
+        self.last_join_at = now
+        self._catch_up_round_started_at = now
         self._catch_up_target_index = target_index
         self.first_join_at = now
         self.blocked_reason = ""
@@ -80,7 +81,8 @@ class JoiningNode:
         if match_index < self._catch_up_target_index:
             return False
         was_round_within_time_limit = now - self._catch_up_round_started_at <= max_round_ms
-        self._catch_up_target_index, self._catch_up_round_started_at = last_index, now
+        self._catch_up_target_index = last_index
+        self._catch_up_round_started_at = now
         return was_round_within_time_limit
 
     def replaced_members(self, core: Core) -> list[Member]:
@@ -113,26 +115,27 @@ class MemberChanges(Collaborator):
     # ---------------------------------------------------------------- joining nodes
 
     def _on_peer_join(self, incoming: FromPeer, join: peer.Join, now: int) -> bool:
-        identity, header, core = self._state.identity, incoming.header, self._state.core
+        identity = self._state.identity
+        header = incoming.header
+        core = self._state.core
         is_for_this_node = (header.cluster_id, header.receiver) == (identity.cluster_id, identity.node_id)
         # Node ID 0 means "no node", so a vote for it would be indistinguishable from not having voted.
-        if (
-            core is None
-            or not (is_for_this_node and header.sender)
-            or not (core.configuration.member(header.sender) is None or self._nodes.is_authenticated(incoming))
-        ):
+        if core is None or not is_for_this_node or not header.sender:
             return False
+        is_member = core.configuration.member(header.sender) is not None
+        if is_member and not self._nodes.is_authenticated(incoming):
+            return False
+
         self._state.housekeeping_due_at = now
-        if core.configuration.member(header.sender) is None or self._admit_member_join(core, incoming, join, now):
+        if not is_member or self._admit_member_join(core, incoming, join, now):
             self.on_join(core, header.sender, join, now)
         return True
 
     def _admit_member_join(self, core: Core, incoming: FromPeer, join: peer.Join, now: int) -> bool:
         """Follow a member that has moved. Returns whether the Join comes from that member, and not from a copy."""
-        if not (
-            are_member_addresses(join.raft_addr, join.client_addr)
-            and self._boots.request_address(incoming.header, join.raft_addr, now)
-        ):
+        if not are_member_addresses(join.raft_addr, join.client_addr):
+            return False
+        if not self._boots.request_address(incoming.header, join.raft_addr, now):
             return False
         self._nodes.record_reported_address(core, incoming.header.sender, join.raft_addr)
         return self._boots.admit_boot(core, incoming, now)
@@ -145,10 +148,12 @@ class MemberChanges(Collaborator):
         existing_member = core.configuration.member(sender)
         if core.role != "leader" or join.kind not in (VOTER, LEARNER) or not etcd_members.has_valid_attributes(join):
             return
+
         member = Member(sender, join.kind, join.raft_addr, join.client_addr, join.key)
         if existing_member is not None:
             self._update_member(core, existing_member, join, now)
             return
+
         if not is_address(self._config.raft_address):
             return  # the node could not connect to this leader
         if was_removed(sender, core.configuration):
@@ -160,17 +165,21 @@ class MemberChanges(Collaborator):
             if not self._responds_at_own_address(member, now):
                 return
             replaced_node_ids = ()  # a claim to an earlier ID cannot be authenticated without that ID's key
+
         node = self.joining_nodes.get(sender)
         if node is None and len(self.joining_nodes) >= MAX_JOINING_NODES:
             return  # the node will retry
         if node is None or node.member != member:
             log.info("%s (node %d) is joining and catching up", join.raft_addr, sender)
-            node = self.joining_nodes[sender] = JoiningNode(member, join, replaced_node_ids, core.log.last_index, now)
+            node = JoiningNode(member, join, replaced_node_ids, core.log.last_index, now)
+            self.joining_nodes[sender] = node
             self._connect_joining_nodes()
+
         # Repeat this on every Join, because the core forgets the node when its term ends, and may win the next term
         # before `before_output` has seen the change.
         core.set_joining(sender, now)
-        node.last_join_at, node.join = now, join
+        node.last_join_at = now
+        node.join = join
         self._catch_up_check_at = min(self._catch_up_check_at, now + CATCH_UP_CHECK_INTERVAL_MS)
 
     def _has_consent(self, core: Core, node_id: int, join: peer.Join) -> bool:
@@ -200,6 +209,7 @@ class MemberChanges(Collaborator):
         required_level = self._state.feature_level
         if core.configuration.etcd_members:
             required_level = max(required_level, features.ETCD_MEMBERS)
+
         for node_id, node in list(self.joining_nodes.items()):
             is_member = core.membership.has_member(node_id)
             is_cancelled = now - node.last_join_at > JOIN_TIMEOUT_MS or not self._has_consent(core, node_id, node.join)
@@ -221,10 +231,11 @@ class MemberChanges(Collaborator):
                     f"its version supports feature level {node.join.feature_level}, "
                     f"but the cluster is at level {required_level}: install the version that the other nodes run",
                 )
-            elif node.is_caught_up(
-                core.leadership.match_indexes.get(node_id, 0), core.log.last_index, self._config.election_min_ms, now
-            ):
-                self._add_to_configuration(core, node, now)
+            else:
+                match_index = core.leadership.match_indexes.get(node_id, 0)
+                if node.is_caught_up(match_index, core.log.last_index, self._config.election_min_ms, now):
+                    self._add_to_configuration(core, node, now)
+
         self._connect_joining_nodes()
         if not self.joining_nodes:
             self._catch_up_check_at = NEVER
@@ -251,16 +262,19 @@ class MemberChanges(Collaborator):
             new_member = new_member._replace(kind=replaced_members[0].kind)
         elif reservation := find_reservation(core.configuration, new_member.raft_addr):
             new_member = new_member._replace(kind=LEARNER if reservation.joins_as_learner else VOTER)
+
         rows = None
         if etcd_members.can_store_rows(core.configuration, self._state.feature_level):
             rows = etcd_members.rows_after_join(core.configuration, new_member.node_id, node.join, replaced_members)
         members = tuple([member for member in core.configuration.members if member not in replaced_members])
+
         reason = f"in place of node {replaced_members[0].node_id}" if replaced_members else "it joined"
         change_records = [
             MemberChangeRecord(0, "removed", member.node_id, member.raft_addr, f"{REPLACED_BY}{new_member.node_id}")
             for member in replaced_members
         ]
         change_records.append(MemberChangeRecord(0, "added", new_member.node_id, new_member.raft_addr, reason))
+
         try:
             self.start_change(core, (*members, new_member), change_records, force=False, now=now, rows=rows)
         except (MembersChanging, NoLeader):
@@ -282,12 +296,14 @@ class MemberChanges(Collaborator):
             rows = etcd_members.rows_after_publication(configuration, old_member, join)
         if (new_member, rows) == (old_member, configuration.etcd_members) or core.membership.is_changing:
             return
+
         members = tuple([new_member if member == old_member else member for member in configuration.members])
         move = MemberChangeRecord(
             0, "moved", new_member.node_id, new_member.raft_addr, f"it was {old_member.raft_addr}"
         )
+        change_records = [] if new_member == old_member else [move]
         with suppress(MembersChanging, NoLeader):  # the node will retry
-            self.start_change(core, members, [] if new_member == old_member else [move], force=True, now=now, rows=rows)
+            self.start_change(core, members, change_records, force=True, now=now, rows=rows)
 
     # ---------------------------------------------------------------- the change itself
 
@@ -307,19 +323,23 @@ class MemberChanges(Collaborator):
         """
         if not force:
             self._check_quorum_reachable(core, members, now)
+
         wall_ms = self._state.wall_clock_ms()
         change_records = [change._replace(wall_ms=wall_ms) for change in change_records]
         membership_history = (*core.configuration.history, *change_records)[-MAX_MEMBER_HISTORY:]
+        if rows is None:
+            rows = core.configuration.etcd_members
+        # A reservation has the node ID 0.
         node_ids = {0, *[member.node_id for member in members]}
-        rows = tuple(
-            row for row in (core.configuration.etcd_members if rows is None else rows) if row.node_id in node_ids
-        )
+        kept_rows = tuple(row for row in rows if row.node_id in node_ids)
         target = core.configuration._replace(
-            members=members, outgoing=(), history=membership_history, etcd_members=rows
+            members=members, outgoing=(), history=membership_history, etcd_members=kept_rows
         )
+
         rejection = core.change_membership(target, wall_ms, now)
         if rejection is not None:
             raise _rejection_error(rejection)
+
         for change in change_records:
             log.info(
                 "membership change: %s (node %d) %s (%s)",
@@ -341,6 +361,7 @@ class MemberChanges(Collaborator):
         voters = [member for member in members if member.kind == VOTER]
         if not voters:
             raise _rejection_error(Rejection("no-voters", 0))
+
         reachable_voters = [member for member in voters if self._is_healthy(core, member.node_id, now)]
         quorum = len(voters) // 2 + 1
         if len(reachable_voters) < quorum:
@@ -355,6 +376,7 @@ class MemberChanges(Collaborator):
                 f"but {' and '.join(unreachable_names)} {verb}. Start {pronoun}, or remove {pronoun} first. "
                 "With --force the cluster may lose quorum permanently"
             )
+
         stalled_ids = [voter.node_id for voter in reachable_voters if self._has_stalled_disk(core, voter.node_id, now)]
         if len(reachable_voters) - len(stalled_ids) < quorum:
             raise Rejected(

@@ -153,12 +153,14 @@ class MemberRequests(Collaborator):
             if action == "remove" and removal_record is not None:
                 return build_progress(removal_record.node_id, removal_record.raft_addr, wait_reason)
             raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=node))
+
         target_member_kind = {"promote": VOTER, "demote": LEARNER}.get(action)
         if member.kind == target_member_kind:
             return build_progress(member.node_id, member.raft_addr, wait_reason)
         lag_entries = core.log.last_index - core.leadership.match_indexes.get(member.node_id, core.log.last_index)
         if action == "promote" and lag_entries > self._state.config.snapshot_tail_entries:
             return build_progress(member.node_id, member.raft_addr, WAITING_FOR_CATCH_UP_MESSAGE, lag_entries)
+
         new_members = [other_member for other_member in core.configuration.members if other_member != member]
         if target_member_kind is not None:
             new_members.append(member._replace(kind=target_member_kind))
@@ -173,7 +175,9 @@ class MemberRequests(Collaborator):
             raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=node))
         if member and member.node_id == self._state.identity.node_id:
             return build_progress(member.node_id, member.raft_addr, "")
-        rejection = core.transfer_leadership(member.node_id if member else 0, now, peer.OPERATOR_REQUEST)
+
+        requested_id = member.node_id if member else 0
+        rejection = core.transfer_leadership(requested_id, now, peer.OPERATOR_REQUEST)
         if rejection is not None and rejection.reason == TRANSFERRING:
             if self._state.identity.node_id not in core.configuration.voters:
                 raise NoLeader(LEADER_LEAVING_MESSAGE)  # its removal or demotion has started that transfer
@@ -188,6 +192,7 @@ class MemberRequests(Collaborator):
             raise Rejected(
                 f"{message_prefix} become leader now: the target must be a voter that is reachable and nearly caught up"
             )
+
         target_id = core.leadership.transfer_target
         return build_progress(target_id, self._nodes.addresses.get(target_id, ""), "waiting for it to become leader")
 
@@ -212,11 +217,13 @@ class MemberRequests(Collaborator):
             wait_reason = node.blocked_reason or "catching up"
             response = build_progress(node_id, node.member.raft_addr, wait_reason, lag_entries)
             return response | {"bytes": self._snapshot_coordinator.bytes_left_to_send(node_id)}
+
         if not is_address(address):
             raise InvalidArgument(
                 f"{address!r} is not a valid address: use HOST:PORT, as in the new node's raft_advertise"
             )
         check_leader_is_connectable(self._state.config)
+
         addresses = dict.fromkeys([address, *[candidate.raft_addr for candidate in core.configuration.members]])
         addresses.pop(self._state.config.raft_address, None)
         results = {each: result for each in addresses if (result := self._queries.poll_recent(each, now))}
@@ -224,6 +231,7 @@ class MemberRequests(Collaborator):
             return self._handle_unresponsive_address(core, address)
         new_node_info = self._validate_new_node(address, results.pop(address))
         self._check_seeds(new_node_info, results)
+
         self._member_changes.invited_addresses[new_node_info.node_id] = address
         if new_node_info.cluster_id != self._state.identity.cluster_id:
             configuration = pack_bootstrap_configuration(
@@ -246,7 +254,8 @@ class MemberRequests(Collaborator):
         if old_member is None:
             removal = _find_removal(core, member_to_replace)
             # The history has no client addresses, so it cannot confirm a request that names the old member by one.
-            if removal is None and not (new_member and _is_latest_successor(core, new_member)):
+            is_repeated_request = new_member is not None and _is_latest_successor(core, new_member)
+            if removal is None and not is_repeated_request:
                 raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=member_to_replace))
             if new_member is None and removal and removal.reason.startswith(REPLACED_BY):
                 raise MemberNotFound(f"{member_to_replace} is not a member: it was already {removal.reason}")
@@ -284,6 +293,7 @@ class MemberRequests(Collaborator):
             )
         if core.membership.is_changing:
             return build_progress(member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE)
+
         old_member = self._find_member(core, op.replace)
         if old_member == member:
             if progress := self._await_replacement_in_place(core, member, op.replace, now):
@@ -291,6 +301,7 @@ class MemberRequests(Collaborator):
             old_member = None
         if old_member is not None and not (op.force or self._nodes.is_reachable(member.node_id, now)):
             return build_progress(member.node_id, member.raft_addr, WAITING_FOR_RESPONSE_MESSAGE)
+
         if member.kind == LEARNER and not op.learner:
             return self._change_member(core, "promote", op.node, force=op.force, now=now)
         if old_member is not None:
@@ -372,6 +383,5 @@ def _may_be_successor(core: Core, new_member: Member, old_member: Member) -> boo
 
 
 def _has_id_or_address(member: Member, text: str) -> bool:
-    return text != "" and normalize_address(text) in normalize_addresses(
-        (member.raft_addr, member.client_addr, str(member.node_id))
-    )
+    names = (member.raft_addr, member.client_addr, str(member.node_id))
+    return text != "" and normalize_address(text) in normalize_addresses(names)

@@ -77,4 +77,5 @@ class AddressQueries:
 
     def record_reply(self, address: str, info: peer.NodeInfo | NotRaftPort, now: int) -> None:
         if address in self._last_query_time_by_address:
-            self._query_results_by_address[address] = QueryResult(now, None if isinstance(info, NotRaftPort) else info)
+            node_info = None if isinstance(info, NotRaftPort) else info
+            self._query_results_by_address[address] = QueryResult(now, node_info)

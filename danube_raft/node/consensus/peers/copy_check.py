@@ -50,27 +50,32 @@ class CopyCheck(Collaborator):
             may_be_copy = has_peers and stored_address and core.log.last_index
             if not may_be_copy or nodes.admitted_boots or now >= self._open_links_at:
                 nodes.open_links()
+
         addresses: set[str] = set()
         if has_peers and not core.leader_id:
             addresses = {stored_address} - {""}
         elif core.role == "leader" and self._own_moves(nodes.configuration):
             addresses = nodes.silent_addresses(now)
+
+        is_query_scheduled = now < self._next_query_at < NEVER
         if not addresses:
             self._next_query_at = NEVER
-        elif not now < self._next_query_at < NEVER:
+        elif not is_query_scheduled:
             self._next_query_at = now + QUERY_INTERVAL_MS
             for address in sorted(addresses):
                 self._queries.identify_boot(address)
 
     def next_timer(self, core: Core) -> int:  # noqa: ARG002
-        return min(self._next_query_at, NEVER if self._nodes.are_links_open else self._open_links_at)
+        open_links_at = NEVER if self._nodes.are_links_open else self._open_links_at
+        return min(self._next_query_at, open_links_at)
 
     def on_member_info(self, core: Core, info: peer.NodeInfo) -> None:
         """Query the address that a member lists for this node, if this node lists another."""
         self._reported_addresses.pop(info.node_id, None)
         if not info.configuration:
             return
-        own_configuration, configuration = self._nodes.configuration, unpack_configuration(info.configuration)
+        own_configuration = self._nodes.configuration
+        configuration = unpack_configuration(info.configuration)
         if core.leader_id and self._own_moves(own_configuration) <= self._own_moves(configuration):
             return
         address = self._own_address(configuration)

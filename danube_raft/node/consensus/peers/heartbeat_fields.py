@@ -19,7 +19,7 @@ class ClusterMemory(NamedTuple):
     is_full: bool
 
 
-UNKNOWN_CLUSTER_MEMORY = ClusterMemory(0, 0, False)
+UNKNOWN_CLUSTER_MEMORY = ClusterMemory(capacity_bytes=0, node_id=0, is_full=False)
 
 
 class HeartbeatFields(Piggyback):
@@ -39,18 +39,21 @@ class HeartbeatFields(Piggyback):
         """As in the last heartbeat that this node has sent or received."""
 
     def fill_heartbeat(self, heartbeat: Heartbeat, now: int) -> Heartbeat:
-        core, memory = self._get_core(), self.cluster_memory
-        self._low_space_ids = (self._node_id,) * core.low_space + tuple(
-            [
-                peer_id
-                for peer_id, progress in core.leadership.peers.items()
-                # Until a member has reported in this term, the previous leader's list applies.
-                if (peer_id in self._low_space_ids if progress.low_space is None else progress.low_space)
-                and now - progress.replied_at < self._config.election_max_ms
-            ]
-        )
+        core = self._get_core()
+        memory = self.cluster_memory
+
+        low_space_ids: tuple[int, ...] = (self._node_id,) if core.low_space else ()
+        for peer_id, progress in core.leadership.peers.items():
+            # Until a member has reported in this term, the previous leader's list applies.
+            is_low = peer_id in self._low_space_ids if progress.low_space is None else progress.low_space
+            is_running = now - progress.replied_at < self._config.election_max_ms
+            if is_low and is_running:
+                low_space_ids += (peer_id,)
+        self._low_space_ids = low_space_ids
+
+        must_lead_with_low_space = core.low_space and not core.leadership.may_have_successor
         return heartbeat._replace(
-            low_space=(core.low_space and not core.leadership.may_have_successor) or memory.is_full,
+            low_space=must_lead_with_low_space or memory.is_full,
             memory_capacity_bytes=memory.capacity_bytes,
             memory_node_id=memory.node_id,
             is_memory_full=memory.is_full,

@@ -53,13 +53,15 @@ class KnownNodes(Collaborator):
     """The members' addresses, public keys and liveness. Their role in Raft is in `raft/membership.py`."""
 
     def __init__(self, state: ConsensusState) -> None:
-        keys, bootstrap_record = state.boot.keys, state.boot.bootstrap_record
+        keys = state.boot.keys
+        bootstrap_record = state.boot.bootstrap_record
         self._joining_node_public_keys = None if keys is None else keys.joining_keys
         """The public keys that show only possession of the cluster key; None if this node has no cluster key."""
         self._config = state.config
         self._identity = state.identity
         self._outbox = state.outbox
         self._counters = state.counters
+
         self._bootstrap_configuration = (
             Configuration() if bootstrap_record is None else unpack_configuration(bootstrap_record.configuration)
         )
@@ -70,6 +72,7 @@ class KnownNodes(Collaborator):
         self._reported_entries: dict[str, ConfigurationEntry] = {}
         """By address: the last configuration in the log of the node that responded there."""
         self._uncommitted_members: list[Member] = []
+
         self._changed_addresses: dict[int, str] = {}
         """The new addresses of members that respond from an address other than the one in the configuration."""
         self._ids_with_unconfirmed_address: set[int] = set()
@@ -87,6 +90,7 @@ class KnownNodes(Collaborator):
         self._public_keys = {member.node_id: member.key for member in self._bootstrap_configuration.members}
         """By ID: the public key of each node whose messages are accepted."""
         self._have_peers_changed = True
+
         self._last_message_at: dict[int, int] = {}
         self._last_two_way_contact_at: dict[int, int] = {}
         self.admitted_boots: dict[int, tuple[int, int]] = {}
@@ -107,15 +111,18 @@ class KnownNodes(Collaborator):
         With a cluster key, the address must belong to a member. Otherwise a removed node that is still listed as a seed
         could declare itself a member.
         """
-        if self._joining_node_public_keys is not None and not any(
-            is_same_address(address, member.raft_addr) for member in self.configuration.members
-        ):
-            return
-        if (index := info.configuration_index) > self.remote_configuration.entry_index:
-            self.remote_configuration = ConfigurationEntry(index, unpack_configuration(info.configuration))
+        if self._joining_node_public_keys is not None:
+            is_member_address = any(is_same_address(address, each.raft_addr) for each in self.configuration.members)
+            if not is_member_address:
+                return
+
+        if info.configuration_index > self.remote_configuration.entry_index:
+            committed_configuration = unpack_configuration(info.configuration)
+            self.remote_configuration = ConfigurationEntry(info.configuration_index, committed_configuration)
             self._have_peers_changed = True
-        if index := info.latest_configuration_index:
-            self._reported_entries[address] = ConfigurationEntry(index, unpack_configuration(info.latest_configuration))
+        if info.latest_configuration_index:
+            latest_configuration = unpack_configuration(info.latest_configuration)
+            self._reported_entries[address] = ConfigurationEntry(info.latest_configuration_index, latest_configuration)
 
     def record_unconfirmed_address(self, core: Core, node_id: int, address: str, now: int) -> None:
         """Record a query reply that claims that member `node_id` has this address.
@@ -159,9 +166,10 @@ class KnownNodes(Collaborator):
     def record_route(self, address: str, info: peer.NodeInfo, now: int) -> str:
         """Record a query reply, and return the Raft address for which it counts."""
         old_route = self.routes.choose(info.raft_addr)
-        address = self.routes.record_response(address, info, now)
-        self._have_peers_changed |= self.routes.choose(info.raft_addr) != old_route
-        return address
+        raft_address = self.routes.record_response(address, info, now)
+        if self.routes.choose(info.raft_addr) != old_route:
+            self._have_peers_changed = True
+        return raft_address
 
     def _revert_unconfirmed_addresses(self, node_ids: set[int]) -> None:
         for node_id in node_ids & self._ids_with_unconfirmed_address:
@@ -182,8 +190,9 @@ class KnownNodes(Collaborator):
 
     def open_links(self) -> None:
         """Allow connections to the other nodes (`copy_check.py`)."""
-        self._have_peers_changed |= not self.are_links_open
-        self.are_links_open = True
+        if not self.are_links_open:
+            self._have_peers_changed = True
+            self.are_links_open = True
 
     def update_links(self, core: Core, now: int) -> None:
         """Send the peers to the links if any address has changed."""
@@ -197,6 +206,7 @@ class KnownNodes(Collaborator):
         for node_id in [each for each in self._changed_addresses if not self._can_change_address(core, each)]:
             del self._changed_addresses[node_id]
             self._have_peers_changed = True
+
         expired_ids = [node_id for node_id, (_, expires_at) in self._former_members.items() if now >= expires_at]
         newest_configurations = (self.remote_configuration.configuration, self.configuration)
         uncommitted_members = [
@@ -209,29 +219,41 @@ class KnownNodes(Collaborator):
         ]
         if not self._have_peers_changed and not expired_ids and uncommitted_members == self._uncommitted_members:
             return
-        self._have_peers_changed, self._uncommitted_members = False, uncommitted_members
-        members = (*uncommitted_members, *self.remote_configuration.configuration.members, *self.configuration.members)
+
+        self._have_peers_changed = False
+        self._uncommitted_members = uncommitted_members
+        self._rebuild_addresses(expired_ids, now)
+
+        self.routes.update(self.addresses.values(), newest_configurations, committed_configuration)
+        link_addresses = {node_id: self.routes.choose(address) for node_id, address in self.addresses.items()}
+        if self.are_links_open and link_addresses != self._link_addresses:
+            self._link_addresses = link_addresses
+            self._outbox.append((LINKS, SetPeers(tuple(link_addresses.items()))))
+
+    def _rebuild_addresses(self, expired_ids: list[int], now: int) -> None:
+        """Derive `addresses` and the public keys from all sources. The links to `expired_ids` close."""
+        # A later source overrides an earlier one.
+        remote_members = self.remote_configuration.configuration.members
+        members = (*self._uncommitted_members, *remote_members, *self.configuration.members)
         known_addresses = {member.node_id: member.raft_addr for member in members}
         known_addresses |= {
             node_id: address for node_id, address in self._changed_addresses.items() if node_id in known_addresses
         }
         known_addresses = {node_id: node.raft_addr for node_id, node in self._joining_members.items()} | known_addresses
         self._public_keys |= {member.node_id: member.key for member in (*self._joining_members.values(), *members)}
+
         for node_id in self.addresses.keys() - known_addresses.keys() - self._former_members.keys():
             self._former_members[node_id] = (self.addresses[node_id], now + FORMER_MEMBER_LINK_TTL_MS)
         for node_id in (*expired_ids, *(self._former_members.keys() & known_addresses.keys())):
             self._former_members.pop(node_id, None)
+
         addresses = {node_id: address for node_id, (address, _) in self._former_members.items()} | known_addresses
         addresses.pop(self._identity.node_id, None)
         self._public_keys = {node_id: self._public_keys[node_id] for node_id in addresses}
+        # A boot is admitted only for the address at which it has responded.
         for node_id, _ in self.addresses.items() - addresses.items():
             self.admitted_boots.pop(node_id, None)
         self.addresses = addresses
-        self.routes.update(addresses.values(), newest_configurations, committed_configuration)
-        link_addresses = {node_id: self.routes.choose(address) for node_id, address in addresses.items()}
-        if self.are_links_open and link_addresses != self._link_addresses:
-            self._link_addresses = link_addresses
-            self._outbox.append((LINKS, SetPeers(tuple(link_addresses.items()))))
 
     def next_timer(self, core: Core) -> int:  # noqa: ARG002
         """When the link to a former member closes."""
@@ -261,7 +283,9 @@ class KnownNodes(Collaborator):
 
         `admit_boot` decides on a boot that is not in `admitted_boots`.
         """
-        identity, header, message = self._identity, incoming.header, incoming.message
+        identity = self._identity
+        header = incoming.header
+        message = incoming.message
         if (
             header.cluster_id != identity.cluster_id
             or header.receiver != identity.node_id
@@ -272,9 +296,11 @@ class KnownNodes(Collaborator):
         ):
             self._counters["peer_messages_refused"] += 1
             return False
+
         is_admitted_boot = self.admitted_boots.get(header.sender) == (header.boot_epoch, header.boot_nonce)
         if not (is_admitted_boot or admit_boot(core, incoming, now)):
             return False
+
         self._last_message_at[header.sender] = now
         if type(message) not in _ONE_WAY_MESSAGES:
             self._last_two_way_contact_at[header.sender] = now
@@ -285,7 +311,8 @@ class KnownNodes(Collaborator):
 
         A removed leader keeps leading until its removal is committed. After that it may only transfer leadership.
         """
-        sender, (index, committed_configuration) = incoming.header.sender, core.membership.committed
+        sender = incoming.header.sender
+        index, committed_configuration = core.membership.committed
         return (
             not index
             or committed_configuration.member(sender) is not None
@@ -327,13 +354,13 @@ class KnownNodes(Collaborator):
     def describe_silent_members(self, now: int, *, is_leader: bool = False) -> str:
         """Name the members that have been silent for an election timeout. Only a leader hears from learners."""
         voter_ids = {*self.configuration.voters, *self.configuration.outgoing}
+        limit_ms = self._config.election_max_ms
         silent_member_names = [
             self.describe_node(member.node_id)
             for member in self.configuration.members
             if member.node_id != self._identity.node_id
             and (is_leader or member.node_id in voter_ids)
-            and now - self._last_message_at.get(member.node_id, -self._config.election_max_ms)
-            >= self._config.election_max_ms
+            and now - self._last_message_at.get(member.node_id, -limit_ms) >= limit_ms
         ]
         return " and ".join(silent_member_names)
 
@@ -409,8 +436,12 @@ class LeaderlessLogger(Collaborator):
             self._next_warning_at = now + FIRST_LOG_DELAY_MS
         elif now >= self._next_warning_at:
             self._next_warning_at = now + LOG_INTERVAL_MS
-            silent_members, data_loss = self._nodes.describe_silent_members(now), self._nodes.describe_data_loss()
-            reason = "this node cannot write its log" if core.passive else "an election is in progress"
+            silent_members = self._nodes.describe_silent_members(now)
+            data_loss = self._nodes.describe_data_loss()
             if silent_members:
                 reason = f"waiting for {silent_members} to respond"
+            elif core.passive:
+                reason = "this node cannot write its log"
+            else:
+                reason = "an election is in progress"
             log.info("no leader: %s", f"{reason}. {data_loss}" if data_loss else reason)

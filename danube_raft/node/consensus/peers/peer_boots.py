@@ -89,19 +89,24 @@ class PeerBoots(Collaborator):
 
         The caller has authenticated the message.
         """
-        header, node_id = incoming.header, incoming.header.sender
+        header = incoming.header
+        node_id = incoming.header.sender
         if node_id not in self._nodes.addresses:
             return False
         if not self.is_responder(header):
             self._inquire(header, now).deferred_messages.append(incoming)
             return False
-        boot, latest_boot = self._responders[node_id], self._latest_boots.get(node_id, _PeerBoot())
-        if boot.epoch <= latest_boot.epoch and not latest_boot.has_sent(header):
+
+        boot = self._responders[node_id]
+        latest_boot = self._latest_boots.get(node_id, _PeerBoot())
+        is_old_copy = boot.epoch <= latest_boot.epoch and not latest_boot.has_sent(header)
+        if is_old_copy:
             self._state.counters["peer_messages_refused"] += 1
             # If the later boot ran elsewhere, it may have been the copy. Only a leader has a quorum for its view.
             if boot.address == latest_boot.address or core.role == "leader":
                 self._state.send(node_id, peer.LaterBoot(max(latest_boot.epoch, boot.epoch + 1)))
             return False
+
         self._latest_boots[node_id] = boot
         self._nodes.admitted_boots[node_id] = (boot.epoch, boot.nonce)
         self._state.housekeeping_due_at = now
@@ -114,12 +119,15 @@ class PeerBoots(Collaborator):
 
     def request_address(self, header: peer.Header, address: str, now: int) -> bool:
         """Whether the sender may use `address` under its node ID. If not, a later request may succeed."""
-        node_id, config = header.sender, self._state.config
+        node_id = header.sender
+        config = self._state.config
         if self._nodes.addresses.get(node_id, address) == address:
             return True
         if self._responders.get(node_id, _PeerBoot()).has_sent(header):
             return True
-        unresponsive_ms = (self._inquire(header, now).query_count - 1) * config.heartbeat_ms
+
+        inquiry = self._inquire(header, now)
+        unresponsive_ms = (inquiry.query_count - 1) * config.heartbeat_ms
         is_unresponsive = unresponsive_ms >= config.election_min_ms + config.election_max_ms
         member = self._nodes.remote_configuration.configuration.member(node_id)
         is_committed = member is not None and member.raft_addr == address
@@ -132,12 +140,16 @@ class PeerBoots(Collaborator):
 
     def on_node_info(self, core: Core, dialed_address: str, header: peer.Header, now: int) -> None:
         """Record which boot has responded at an address."""
-        node_id, nodes = header.sender, self._nodes
+        node_id = header.sender
+        nodes = self._nodes
         if not self._is_known_node(header):
             return
-        address, configured_address = nodes.addresses[node_id], nodes.configured_address(node_id)
+
+        address = nodes.addresses[node_id]
+        configured_address = nodes.configured_address(node_id)
         if is_same_address(dialed_address, nodes.routes.choose(address)):
-            boot = self._responders[node_id] = _PeerBoot(header.boot_epoch, header.boot_nonce, address)
+            boot = _PeerBoot(header.boot_epoch, header.boot_nonce, address)
+            self._responders[node_id] = boot
             if inquiry := self._inquiries.pop(node_id, None):
                 self._finish_inquiry(inquiry, boot, now)
         elif (
@@ -172,7 +184,8 @@ class PeerBoots(Collaborator):
     def _query_if_due(self, node_id: int, inquiry: _Inquiry, now: int) -> None:
         address = self._nodes.addresses[node_id]
         if address != inquiry.address:
-            inquiry.address, inquiry.query_count = address, 0
+            inquiry.address = address
+            inquiry.query_count = 0
         elif now < inquiry.next_query_at:
             return
         inquiry.next_query_at = now + self._state.config.heartbeat_ms
@@ -191,6 +204,7 @@ class PeerBoots(Collaborator):
                 self._nodes.describe_node(header.sender),
                 extra={"fields": {"peer": header.sender}},
             )
+
         for incoming in inquiry.deferred_messages:
             if responder.has_sent(incoming.header):
                 self._process_deferred(incoming, now)

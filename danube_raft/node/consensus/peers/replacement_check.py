@@ -34,11 +34,13 @@ REPLACEMENT_QUERY_NONCE = 2
 
 def is_replaced(cluster_id: int, configuration: Configuration, other_id: int, other: Configuration) -> bool:
     """Whether the other cluster replaces the first."""
-    return cluster_id in other.replaced_cluster_ids or (
-        0 < configuration.recovery_ms < other.recovery_ms
-        and other_id not in configuration.replaced_cluster_ids
-        and not set(configuration.replaced_cluster_ids).isdisjoint(other.replaced_cluster_ids)
-    )
+    if cluster_id in other.replaced_cluster_ids:
+        return True
+    if other_id in configuration.replaced_cluster_ids:
+        return False
+    is_later_recovery = 0 < configuration.recovery_ms < other.recovery_ms
+    has_common_origin = not set(configuration.replaced_cluster_ids).isdisjoint(other.replaced_cluster_ids)
+    return is_later_recovery and has_common_origin
 
 
 class ReplacementCheck(Collaborator):
@@ -74,6 +76,7 @@ class ReplacementCheck(Collaborator):
         other = info.cluster_id, unpack_configuration(info.configuration)
         if is_replaced(*other, *own) and info.cluster_id not in self.list_replaced_ids():
             self._found_ids = (info.cluster_id, *self._found_ids)[:MAX_REPLACED_CLUSTERS]
+
         addresses = normalize_addresses((dialed_address, info.raft_addr))
         has_member_address = any(
             addresses <= normalize_addresses(self._nodes.routes.list_addresses(member.raft_addr))

@@ -49,6 +49,7 @@ class Routes:
             *(row.peer_urls for each in newest for row in rows_with_several_urls(each)),
             *(urls for urls in former_urls if any(has_peer_url(urls, address) for address in unlisted_addresses)),
         ]
+
         self.addresses_with_alternatives = {address for address in addresses if len(self.list_addresses(address)) > 1}
         dial_addresses = normalize_addresses(peer_url_addresses(url for urls in self._member_urls for url in urls))
         self._responded_at = {each: at for each, at in self._responded_at.items() if each in dial_addresses}

@@ -52,6 +52,7 @@ class Pinger(Collaborator):
         self._uncommitted_entries = WaitTracker()
         self._usual_interval_ms = state.config.election_min_ms // 2
         self.urgent_interval_ms = max(state.config.heartbeat_ms, min(URGENT_INTERVAL_MS, self._usual_interval_ms // 3))
+
         self._last_round_at = -NEVER
         self._fast_until = -NEVER
         """Until then, the rounds of pings follow each other at the urgent interval."""
@@ -64,6 +65,7 @@ class Pinger(Collaborator):
         """`max_sleep_ms` after the last event-loop iteration."""
         self._is_urgent = False
         """Whether the next round asks the other voters to ping more often too."""
+
         self._leading_since = NEVER
         self._unresponsive_ids: set[int] = set()
         self._heartbeat_round_trips = Histogram()

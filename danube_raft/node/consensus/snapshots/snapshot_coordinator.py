@@ -63,6 +63,7 @@ class SnapshotCoordinator(Collaborator):
         self.member_messages = dict.fromkeys(
             (peer.SnapshotChunk, peer.SnapshotChunkReply, peer.AskSnapshot), self._on_peer_message
         )
+
         self._state = state
         self._outbox = state.outbox
         self._log_retention = Retention(state.config)
@@ -72,6 +73,7 @@ class SnapshotCoordinator(Collaborator):
         self.on_send_failed = self._sender.on_send_failed
         self._receiver = SnapshotReceiver(describe_node)
         self.on_leader_change = self._receiver.abandon
+
         self._has_kv_state = True
         """Whether the kv-server has a state, or a snapshot to load."""
         self._diverged_index = 0
@@ -106,9 +108,12 @@ class SnapshotCoordinator(Collaborator):
             self._request_chains(core)
         if not self._has_kv_state:
             self._load_or_request_snapshot(core, now)
+
         can_install = self._state.is_kv_state_loaded or not self._has_kv_state
-        if can_install and (request := self._receiver.install(core, now)):
+        request = self._receiver.install(core, now) if can_install else None
+        if request is not None:
             self._outbox.append((LOG, request._replace(term_starts=self._state.leader_term_starts)))
+
         self._sender.tick(
             core.leadership.progress_states,
             core.leadership.match_indexes,
@@ -179,9 +184,11 @@ class SnapshotCoordinator(Collaborator):
         If the log is purged and no snapshot matches it, raises DiskFailed if a snapshot was unreadable, NewerFormat if
         one was written by a later version, and Corrupt if there is no other voter.
         """
-        local_snapshots, self._local_snapshots = self._local_snapshots, None
+        local_snapshots = self._local_snapshots
+        self._local_snapshots = None
         if local_snapshots is None:
             return
+
         if local_snapshots.diverged_index:
             if core.membership.was_always_sole_voter:
                 raise Corrupt(SOLE_VOTER_DIVERGED_MESSAGE.format(index=local_snapshots.diverged_index))
@@ -190,8 +197,10 @@ class SnapshotCoordinator(Collaborator):
                 "loaded a snapshot from the leader",
                 local_snapshots.diverged_index,
             )
-            self._has_kv_state, self._diverged_index = False, local_snapshots.diverged_index
+            self._has_kv_state = False
+            self._diverged_index = local_snapshots.diverged_index
             return
+
         matching_snapshot = next((each for each in local_snapshots.points if core.log.has_durable_entry(*each)), None)
         if matching_snapshot is None and core.log.purged_index:
             if name := local_snapshots.unreadable_name:
@@ -207,6 +216,7 @@ class SnapshotCoordinator(Collaborator):
             )
             self._has_kv_state = False
             return
+
         index, term = matching_snapshot or (0, 0)
         if failed_index := self._startup_snapshot_index:
             fallback = f"the older snapshot at index {index}" if index else "the whole log"
@@ -274,6 +284,7 @@ class SnapshotCoordinator(Collaborator):
         self._should_purge_log = index < target_index
         if index <= core.log.purged_index:
             return
+
         configuration = pack_configuration(core.membership.configuration_at(index))
         self._outbox.append((LOG, local.Purge(index, self._log_retention.cluster_time_at(index), configuration)))
         core.purge(index, now)
@@ -295,6 +306,7 @@ class SnapshotCoordinator(Collaborator):
                 if self._newest_index < message.index:
                     self._outbox.append((KV, local.RequestSnapshot(message.index)))
             return True
+
         assert isinstance(message, peer.SnapshotChunk)
         if len(self._unstaged_chunk_times) >= MAX_UNSTAGED_CHUNKS:
             return False
@@ -360,7 +372,8 @@ class Retention:
         """Add a durable snapshot. False: it is stale, because a newer one exists."""
         if self.newest_snapshot is not None and snapshot.index <= self.newest_snapshot.index:
             return False
-        self.older_snapshot, self.newest_snapshot = self.newest_snapshot, snapshot
+        self.older_snapshot = self.newest_snapshot
+        self.newest_snapshot = snapshot
         return True
 
     def discard_snapshot(self, index: int, term: int) -> None:
@@ -370,14 +383,16 @@ class Retention:
             for snapshot in (self.newest_snapshot, self.older_snapshot)
             if snapshot is not None and (snapshot.index, snapshot.term) != (index, term)
         ]
-        self.newest_snapshot, self.older_snapshot = (*remaining_snapshots, None, None)[:2]
+        self.newest_snapshot = remaining_snapshots[0] if remaining_snapshots else None
+        self.older_snapshot = remaining_snapshots[1] if len(remaining_snapshots) > 1 else None
 
     def record_install(self, index: int) -> None:
         """An installed snapshot has replaced the log up to `index`, and all earlier snapshots.
 
         The kv-server will report the installed one.
         """
-        self.newest_snapshot = self.older_snapshot = None
+        self.newest_snapshot = None
+        self.older_snapshot = None
         self.record_purge(index)
 
     def record_purge(self, index: int) -> None:
@@ -394,8 +409,10 @@ class Retention:
             return 0
         target_index = min(self.older_snapshot.index, self._retained_log_start_index(self.newest_snapshot.index))
         max_pinned_bytes = scale_snapshot_limit(self._config.snapshot_pin_bytes, self.newest_snapshot.size_bytes)
-        if pinned_index is not None and self._committed_bytes - self._log_bytes_up_to(pinned_index) <= max_pinned_bytes:
-            target_index = min(target_index, pinned_index)
+        if pinned_index is not None:
+            pinned_bytes = self._committed_bytes - self._log_bytes_up_to(pinned_index)
+            if pinned_bytes <= max_pinned_bytes:
+                target_index = min(target_index, pinned_index)
         return max(target_index, 0)
 
     def cluster_time_at(self, index: int) -> int:

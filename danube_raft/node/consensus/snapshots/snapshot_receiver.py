@@ -58,16 +58,21 @@ class SnapshotReceiver:
         if core.passive:
             # The disk is full, and a reply would imply that the snapshot has been written to it.
             return None
-        if chunk.index <= core.commit_index and (required_index is None or chunk.index < required_index):
+
+        is_needed_for_state = required_index is not None and chunk.index >= required_index
+        if chunk.index <= core.commit_index and not is_needed_for_state:
             if chunk.index > core.log.durable_index:
                 # Its last entry is committed, but not durable here yet. The ack of that entry follows.
                 return None
             return peer.SnapshotChunkReply(chunk.index, chunk.last_term, chunk.size_bytes, installed=True)
         if core.log.is_installing_snapshot:
             return None
+
         snapshot = SnapshotDone._make(chunk[: len(SnapshotDone._fields)])  # as in `SnapshotTransfer.take_chunks`
         if snapshot != self._incoming_snapshot:
-            self._incoming_snapshot, self.is_complete, self._started_at = snapshot, False, now
+            self._incoming_snapshot = snapshot
+            self.is_complete = False
+            self._started_at = now
             log.info(
                 "receiving the snapshot at index %d (%d bytes) from %s",
                 chunk.index,
@@ -86,7 +91,8 @@ class SnapshotReceiver:
 
     def abandon(self) -> None:
         """Stop receiving, because the next leader may have another history. The staged file stays available to it."""
-        self._incoming_snapshot, self.is_complete = None, False
+        self._incoming_snapshot = None
+        self.is_complete = False
 
     def on_chunk_staged(self, staged_chunk: local.ChunkStaged) -> peer.SnapshotChunkReply | None:
         """Process the log-writer's report of how much has arrived. Returns the reply to the leader."""
@@ -109,7 +115,8 @@ class SnapshotReceiver:
             or not core.log.has_durable_entry(snapshot.index, snapshot.term)
         ):
             return None
-        self._incoming_snapshot, self.is_complete = None, False
+        self._incoming_snapshot = None
+        self.is_complete = False
         return snapshot
 
     def install(self, core: Core, now: int) -> local.InstallPoint | None:
@@ -117,12 +124,14 @@ class SnapshotReceiver:
         snapshot = self._incoming_snapshot
         if snapshot is None or not self.is_complete or core.log.is_installing_snapshot:
             return None
-        self._incoming_snapshot, self.is_complete = None, False
+        self._incoming_snapshot = None
+        self.is_complete = False
         configuration = unpack_configuration(snapshot.configuration)
         write_seq = core.install_snapshot(snapshot.index, snapshot.term, configuration, snapshot.stamp_ms, now)
         if write_seq is None:
             log.info("the snapshot at index %d is no longer needed", snapshot.index)
             return None
+
         self._installing_snapshot = snapshot
         log.info("installing the snapshot at index %d, received in %d ms", snapshot.index, now - self._started_at)
         return local.InstallPoint(

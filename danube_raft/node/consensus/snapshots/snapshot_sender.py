@@ -115,15 +115,18 @@ class SnapshotSender:
             self._transfers.clear()
             self._log_retention_pins.clear()
             return
+
         peer_ids = self._peers_needing_snapshot(progress_states, newest_snapshot.index, now)
         for peer_id in [peer_id for peer_id in self._transfers if peer_id not in peer_ids]:
             self._finish_transfer(peer_id, now)
+
         for peer_id, pin in list(self._log_retention_pins.items()):
             match_index = match_indexes.get(peer_id, newest_snapshot.index)
             if match_index >= newest_snapshot.index:
                 del self._log_retention_pins[peer_id]
             elif match_index > pin.match_index:
                 self._log_retention_pins[peer_id] = _LogPin(pin.snapshot, now, match_index)
+
         for peer_id in peer_ids:
             self._continue_transfer(peer_id, newest_snapshot, purged_index, now)
         for peer_id, transfer in self._transfers.items():
@@ -144,10 +147,13 @@ class SnapshotSender:
         transfer = self._transfers.get(sender)
         if transfer is None or not transfer.is_for_snapshot(reply.index, reply.last_term):
             return
+
         has_peer_restarted = transfer.boot_epoch not in (0, header.boot_epoch)
         if not transfer.boot_epoch:
-            transfer.started_at = transfer.progress_at = now
+            transfer.started_at = now
+            transfer.progress_at = now
         transfer.boot_epoch = header.boot_epoch
+
         snapshot_bytes = transfer.snapshot.size_bytes
         transfer.is_installed = reply.installed
         if reply.installed:
@@ -208,6 +214,7 @@ class SnapshotSender:
             )
             self._start_transfer(peer_id, newest_snapshot, now)
         elif transfer.window == 0 and transfer.acked_offset == 0 and newest_snapshot != transfer.snapshot:
+            # The transfer is paused at its start, so switching to the newest snapshot loses nothing.
             self._start_transfer(peer_id, newest_snapshot, now)
         elif now >= transfer.loss_check_at:
             self._check_for_loss(peer_id, transfer, now)
@@ -225,7 +232,8 @@ class SnapshotSender:
     def _start_transfer(self, peer_id: int, snapshot: local.SnapshotDone, now: int) -> None:
         self._log_retention_pins.pop(peer_id, None)
         previous_transfer = self._transfers.get(peer_id)
-        transfer = self._transfers[peer_id] = SnapshotTransfer(snapshot, now)
+        transfer = SnapshotTransfer(snapshot, now)
+        self._transfers[peer_id] = transfer
         if previous_transfer is not None and not previous_transfer.boot_epoch:
             # The peer has never replied, so the new transfer must not extend the time for which the log is pinned.
             transfer.progress_at = previous_transfer.progress_at
@@ -239,7 +247,8 @@ class SnapshotSender:
 
     def _finish_transfer(self, peer_id: int, now: int) -> None:
         transfer = self._transfers.pop(peer_id)
-        name, index = self._describe_node(peer_id), transfer.snapshot.index
+        name = self._describe_node(peer_id)
+        index = transfer.snapshot.index
         self._log_retention_pins[peer_id] = _LogPin(transfer.snapshot, transfer.progress_at)
         if transfer.is_installed:
             log.info("%s installed the snapshot at index %d after %d ms", name, index, now - transfer.started_at)

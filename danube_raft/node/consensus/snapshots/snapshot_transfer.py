@@ -42,11 +42,13 @@ class SnapshotTransfer:
         self.boot_epoch = 0
         """Boot epoch in the last reply of the receiver; 0: no reply yet."""
         self.is_installed = False
+
         self.acked_offset = 0
         """The offset that the receiver needs next."""
         self.sent_offset = 0
         self.window = 1
         """How many chunks may be in flight."""
+
         self._read_offset = 0
         self._pending_reads: deque[local.ReadChunk] = deque()
         self._unsent_chunks: deque[local.Chunk] = deque()
@@ -67,7 +69,9 @@ class SnapshotTransfer:
 
     def rewind(self, offset: int, window: int = 1) -> None:
         """Continue at `offset`, starting with a single chunk. With `window` 0, wait until `loss_check_at` first."""
-        self.acked_offset = self.sent_offset = self._read_offset = offset
+        self.acked_offset = offset
+        self.sent_offset = offset
+        self._read_offset = offset
         self.window = window
         self._pending_reads.clear()
         self._unsent_chunks.clear()
@@ -75,7 +79,8 @@ class SnapshotTransfer:
 
     def take_reads(self, config: Config) -> Iterator[local.ReadChunk]:
         """Yield the reads that the log-writer should start now."""
-        snapshot, chunk_bytes = self.snapshot, config.snapshot_chunk_bytes
+        snapshot = self.snapshot
+        chunk_bytes = config.snapshot_chunk_bytes
         chunk_count = _max_window_chunks(config) if self.window > 1 else self.window
         # The first chunk never completes the file. Offset 0 in its reply could otherwise mean a loss or a rejection.
         end_offset = snapshot.size_bytes if self.acked_offset else snapshot.size_bytes - 1
@@ -116,11 +121,14 @@ class SnapshotTransfer:
     def record_progress(self, config: Config, offset: int, now: int) -> None:
         """Process a reply whose offset is above `acked_offset`."""
         is_chunk_end = offset in self._awaited_offsets
-        self._stop_awaiting(self._awaited_offsets.index(offset) + 1 if is_chunk_end else 1)
+        reply_count = self._awaited_offsets.index(offset) + 1 if is_chunk_end else 1
+        self._stop_awaiting(reply_count)
         if offset > self.sent_offset or not is_chunk_end:
             # The receiver has this part from an earlier transfer.
             self.rewind(offset)
-        self.acked_offset, self.progress_at = offset, now
+        self.acked_offset = offset
+        self.progress_at = now
+
         self._progress_times.append(now)
         while self._progress_times[0] < now - RATE_PERIOD_MS:
             self._progress_times.popleft()
@@ -128,7 +136,8 @@ class SnapshotTransfer:
 
     def record_repeated_offset(self) -> None:
         """Process a reply that repeats `acked_offset`, and rewind if it proves a loss."""
-        if not self._stale_reply_count and self._awaited_offsets and self._awaited_offsets[0] > self.acked_offset:
+        is_stale = self._stale_reply_count > 0
+        if not is_stale and self._awaited_offsets and self._awaited_offsets[0] > self.acked_offset:
             self.rewind(self.acked_offset)
         else:
             self._stop_awaiting(1)
