@@ -519,6 +519,8 @@ class Node:
             return
         envelope, body = message
         if envelope[0] not in client_failures:
-            failure = self._env.send_to_client(self.node_id, envelope, body, self._processes[KV].output_created_at)
+            env = self._env
+            env.trace.add(env.schedule.now, "response", self.node_id, envelope[0].decode(), crc32(body), payload=body)
+            failure = env.send_to_client(self.node_id, envelope, body, self._processes[KV].output_created_at)
             if failure is not None:
                 client_failures[envelope[0]] = failure

@@ -36,7 +36,6 @@ the supervisor's decisions (`supervisor.py`).
 import random
 from dataclasses import fields, replace
 from functools import partial
-from zlib import crc32
 
 import pytest
 
@@ -672,8 +671,6 @@ class Simulation:
         return True
 
     def _send_to_client(self, node_id, envelope, body, sent_at):
-        client_name = envelope[0].decode()
-        self.trace.add(self.schedule.now, "response", node_id, client_name, crc32(body), payload=body)
         if envelope == QUOTA_ADMIN_ENVELOPE:
             return None
         if envelope in self.login_workload:

@@ -18,6 +18,8 @@ def run_scripted_leader(seed, record):
     rng = random.Random(seed)
     peers = _elect(rng)
     node = peers.node
+    _record_popped_messages(node, record)
+
     for _ in range(PHASE_COUNT):
         for change in rng.sample(CHANGES, rng.choice((1, 1, 2))):
             change(peers, rng)
@@ -25,11 +27,23 @@ def run_scripted_leader(seed, record):
         ends_at = node.now + rng.choice((100, 400, 1_200, 3_500, 3_500, 12_000))
         while transfer := peers.run(ends_at - node.now):
             record(node.now, "transfer", transfer, node.handler._state.core.leadership.transfer_target)
-        record(node.now, "sent", peers.received)
-        peers.received.clear()
+        record(node.now, "local", node.sent)
 
         if node.handler.report(node.now)["role"] != "leader":
             return
+
+
+def _record_popped_messages(node, record):
+    """The voters keep neither the receiver and the time of a message, nor the messages that follow a transfer."""
+    pop_sent = node.pop_sent
+
+    def pop_and_record(kind):
+        messages = pop_sent(kind)
+        for message in messages:
+            record(node.now, "sent", message)
+        return messages
+
+    node.pop_sent = pop_and_record
 
 
 def _elect(rng):
