@@ -38,6 +38,7 @@ impl Batching {
             // The caller is probably sequential, and a yield costs a system call.
             return;
         }
+
         let deadline = Instant::now() + MAX_BATCH_DELAY;
         let mut previous_queue_length = usize::MAX;
         while previous_queue_length != queue_length()

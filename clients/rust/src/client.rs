@@ -212,11 +212,14 @@ impl Client {
     /// # Errors
     /// Returns an [`Error`] if the request is rejected or times out.
     pub async fn count(&self, prefix: &str) -> Result<u64> {
-        let (mut request, mut count) = (self.range(prefix).request(true), 0);
+        let count_only = true;
+        let mut request = self.range(prefix).request(count_only);
+        let mut count = 0;
         loop {
             let mut reply = self.0.call(request.clone()).await?;
-            reply.result.next();
-            let (page_token, revision) = (reply.result.next(), reply.result.read_u64()?);
+            let _records = reply.result.next();
+            let page_token = reply.result.next();
+            let revision = reply.result.read_u64()?;
             count += reply.result.read_u64()?;
             if page_token.is_nil() {
                 return Ok(count);
@@ -283,6 +286,7 @@ impl Client {
             Expected::Revision(revision) => revision.into(),
             Expected::Value(value) => value.into(),
         };
+
         let arguments = vec![key.into(), expected, new.into().into()];
         let mut result = self.send_request("compare_and_swap", arguments).await?.result;
         let is_swapped = result.read_bool()?;
@@ -314,6 +318,7 @@ impl Client {
             Expected::Revision(revision) => Condition::mod_revision(key, revision),
             Expected::Value(value) => Condition::value(key, value),
         };
+
         let swap = Transaction::when([condition])
             .then([Step::put_with_lease(key, new, lease)])
             .otherwise([Step::get(key)]);
@@ -480,7 +485,9 @@ impl<'a> IntoFuture for Put<'a> {
 
     fn into_future(self) -> RequestFuture<'a, PutResult> {
         Box::pin(async move {
-            let (key, value, with_previous) = (self.key.into(), self.value.into(), self.with_previous.into());
+            let key = self.key.into();
+            let value = self.value.into();
+            let with_previous = self.with_previous.into();
             let (op, arguments) = match (self.ttl, self.lease) {
                 (None, lease) => ("put", vec![key, value, with_previous, lease.into()]),
                 (Some(ttl), 0) => (
@@ -622,7 +629,9 @@ impl<'a> Range<'a> {
 
 /// Turns `request` into the request for the next page. All pages are read at the revision of the first page.
 fn advance_to_next_page(request: &mut Request, page_token: Value, revision: u64, cluster_id: u64) {
-    (request.arguments[2], request.arguments[3], request.cluster_id) = (page_token, revision.into(), cluster_id);
+    request.arguments[2] = page_token;
+    request.arguments[3] = revision.into();
+    request.cluster_id = cluster_id;
     // The client has seen that revision, so a session read makes a lagging node wait until it has caught up.
     request.consistency = Some(SESSION_CONSISTENCY);
 }
@@ -633,7 +642,8 @@ impl<'a> IntoFuture for Range<'a> {
 
     fn into_future(self) -> RequestFuture<'a, Listing> {
         Box::pin(async move {
-            let (mut pages, mut records) = (self.pages(), Vec::new());
+            let mut pages = self.pages();
+            let mut records = Vec::new();
             while let Some(mut page) = pages.next().await? {
                 records.append(&mut page);
             }
@@ -665,10 +675,14 @@ impl Pages<'_> {
         let Some(request) = &mut self.request else {
             return Ok(None);
         };
+
         let mut reply = self.client.0.call(request.clone()).await?;
         let mut records = Record::read_all(&mut reply.result, self.client.1)?;
-        let (page_token, revision) = (reply.result.next(), reply.result.read_u64()?);
-        (self.revision, self.cluster_id) = (revision, reply.cluster_id);
+        let page_token = reply.result.next();
+        let revision = reply.result.read_u64()?;
+        self.revision = revision;
+        self.cluster_id = reply.cluster_id;
+
         if let Some(remaining_records) = &mut self.remaining_records {
             records.truncate(*remaining_records);
             *remaining_records -= records.len();

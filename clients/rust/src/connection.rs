@@ -145,6 +145,7 @@ impl HandshakeTimeout {
         let limit = (HANDSHAKE_TIMEOUT_MIN + self.slack).saturating_mul(2_u32.saturating_pow(count));
         let started_at = Instant::now();
         let result = timeout(limit.min(MAX_HANDSHAKE_TIMEOUT), handshake).await.ok();
+
         match result {
             None => self.count.store(count.saturating_add(1), Ordering::Relaxed),
             Some(Err(Failure::Lost(_))) if started_at.elapsed() >= HANDSHAKE_TIMEOUT_MIN => self.record_drop(),
@@ -187,8 +188,10 @@ impl Progress {
             return;
         }
         // On a narrow link, the response waits behind the large request or response of an older call.
-        let due_at = due_at.max(pending_requests.find_oldest_due_at().unwrap_or(due_at));
-        *response_due_at = Some(due_at.min(response_due_at.unwrap_or(due_at)));
+        let oldest_due_at = pending_requests.find_oldest_due_at().unwrap_or(due_at);
+        let new_due_at = due_at.max(oldest_due_at);
+        let current_due_at = response_due_at.unwrap_or(new_due_at);
+        *response_due_at = Some(current_due_at.min(new_due_at));
     }
 
     fn record_response(&self) {
@@ -273,8 +276,10 @@ impl Connection {
 
     /// Only the I/O thread may call this, because the connection's task could otherwise close the descriptor.
     pub fn is_dead(&self) -> bool {
-        let descriptor = self.progress.descriptor.get().filter(|_| !self.is_closed());
-        descriptor.copied().is_some_and(tcp_state::is_dead)
+        let Some(descriptor) = self.progress.descriptor.get() else {
+            return false;
+        };
+        !self.is_closed() && tcp_state::is_dead(*descriptor)
     }
 
     /// Counts a watch until the returned guard is dropped.
@@ -316,6 +321,7 @@ async fn run_connection(
         }
         Err(failure) => failure,
     };
+
     tracing::debug!("{endpoint}: {failure:?}");
     messages.close();
     // The IDs grow in sending order, which the retries should keep.
@@ -323,10 +329,13 @@ async fn run_connection(
     for (id, request) in lost_requests {
         request.notifier.send(Notification::Lost(id, failure.clone()));
     }
+
     let report_loss = |message: Message| {
         message.notifier.send(Notification::Lost(message.id, failure.clone()));
     };
-    deferred_message.into_iter().for_each(report_loss);
+    if let Some(message) = deferred_message {
+        report_loss(message);
+    }
     while let Some(message) = messages.recv().await {
         report_loss(message);
     }
@@ -346,12 +355,14 @@ async fn connect(
         ))
     })?;
     progress.has_resolved.store(true, Ordering::Relaxed);
+
     handshake_timeout.back_off().await;
     let (key, key_source) = keyring.key_for_endpoint(endpoint);
     let timeout_failure = || Failure::Lost(format!("timed out connecting to {endpoint}"));
     let connect_attempts: Vec<_> = addresses
         .map(|address| {
-            let (key, key_source) = (key.as_ref(), &*key_source);
+            let key = key.as_ref();
+            let key_source = &*key_source;
             Box::pin(async move {
                 let stream = timeout(TCP_CONNECT_TIMEOUT, TcpStream::connect(address))
                     .await
@@ -365,6 +376,7 @@ async fn connect(
     if connect_attempts.is_empty() {
         return Err(Failure::Lost(format!("{endpoint} did not resolve to any address")));
     }
+
     let failure = match select_ok(connect_attempts).await {
         Ok((halves, _)) => return Ok(halves),
         Err(failure) => failure,
@@ -374,7 +386,8 @@ async fn connect(
     };
     if let Some(key) = key {
         // Reading the key file may block, and other clients share this thread.
-        let (keyring, name) = (keyring.clone(), endpoint.clone());
+        let keyring = keyring.clone();
+        let name = endpoint.clone();
         let _ = spawn_blocking(move || keyring.record_rejection(&name, &key)).await;
     }
     Err(Failure::AuthFailed(format!("{endpoint} {cause}")))
@@ -418,6 +431,7 @@ impl PendingRequests {
             self.requests.retain(|_, request| !request.notifier.is_closed());
             self.sweep_threshold = 2 * self.requests.len() + MAX_FRAME_REQUESTS;
         }
+
         let request = PendingRequest {
             notifier: message.notifier.clone(),
             expected_responses: message.expected_responses,
@@ -430,7 +444,8 @@ impl PendingRequests {
     fn find_oldest_due_at(&self) -> Option<Instant> {
         let due_times_by_id = self.requests.iter().filter_map(|(id, request)| {
             let deadline = request.response_deadline?;
-            (!deadline.is_lock && !request.notifier.is_closed()).then_some((id, deadline.due_at))
+            let is_awaited = !deadline.is_lock && !request.notifier.is_closed();
+            is_awaited.then_some((id, deadline.due_at))
         });
         due_times_by_id.min().map(|(_, due_at)| due_at)
     }
@@ -441,7 +456,8 @@ impl PendingRequests {
             return;
         };
         let is_last_response = request.expected_responses == ExpectedResponses::One || response.result.is_err();
-        if !request.notifier.send(Notification::Response(response)) || is_last_response {
+        let is_delivered = request.notifier.send(Notification::Response(response));
+        if is_last_response || !is_delivered {
             self.requests.remove(&id);
         }
     }
@@ -465,14 +481,15 @@ async fn send_all(
             return Failure::Lost("the client was closed".to_owned());
         }
         batching.wait_for_batch(|| messages.len()).await;
+
         let mut frame = Vec::new();
         // The node responds to no request of a frame before it has received the last.
         let mut last_deadline = None;
-        let (mut message_count, now) = (0, Instant::now());
+        let mut message_count = 0;
+        let now = Instant::now();
         while let Some(mut message) = next_message.take() {
-            if message_count == MAX_FRAME_REQUESTS
-                || (message_count > 0 && frame.len() + message.body.len() > MAX_FRAME_BYTES)
-            {
+            let is_too_large = message_count > 0 && frame.len() + message.body.len() > MAX_FRAME_BYTES;
+            if message_count == MAX_FRAME_REQUESTS || is_too_large {
                 *deferred_message = Some(message);
                 break;
             }
@@ -488,6 +505,7 @@ async fn send_all(
             }
             next_message = messages.try_recv().ok();
         }
+
         if let Some(deadline) = last_deadline {
             progress.expect_response(deadline.due_at, &lock_mutex(pending_requests));
         }
@@ -507,6 +525,7 @@ async fn receive_all(mut reader: Reader, pending_requests: &Mutex<PendingRequest
             Err(failure) => return failure,
         };
         progress.record_response();
+
         let mut undecoded_bytes = &*frame;
         while !undecoded_bytes.is_empty() {
             match Response::decode(&mut undecoded_bytes) {
@@ -514,6 +533,7 @@ async fn receive_all(mut reader: Reader, pending_requests: &Mutex<PendingRequest
                 Err(_) => return Failure::Lost("the peer is not a danube-raft node".to_owned()),
             }
         }
+
         // Decoding a megabyte of events takes milliseconds, and the next frame may be ready. Let other tasks run.
         bytes_since_yield += frame.len();
         if bytes_since_yield >= MAX_FRAME_BYTES {

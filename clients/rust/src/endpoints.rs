@@ -77,8 +77,10 @@ impl EndpointsState {
     /// Records that the preferred node was up to date, so that its session reads were recent.
     fn postpone_discovery(&mut self, up_to_date_at: Instant, extension: Duration) {
         let due_at = up_to_date_at + MEMBER_DISCOVERY_INTERVAL + self.pacing.grace(up_to_date_at);
-        let due_at = self.discovery_deadline.map(|deadline| due_at.min(deadline + extension));
-        self.next_discovery_at = self.next_discovery_at.max(due_at);
+        if let Some(deadline) = self.discovery_deadline {
+            let postponed_at = due_at.min(deadline + extension);
+            self.next_discovery_at = self.next_discovery_at.max(Some(postponed_at));
+        }
     }
 }
 
@@ -92,6 +94,7 @@ impl Endpoints {
             .filter(|name| !name.is_empty())
             .map(Arc::from)
             .collect();
+
         if names.is_empty() {
             return Err(Error::invalid("no endpoint given: expected host:port,host:port"));
         }
@@ -186,9 +189,11 @@ impl Endpoints {
     /// How long a request is expected to take.
     pub fn estimate_latency(&self, is_write: bool) -> Duration {
         let state = lock_mutex(&self.0);
-        state
-            .last_request_latency
-            .max(u32::from(is_write) * state.last_write_latency)
+        if is_write {
+            state.last_request_latency.max(state.last_write_latency)
+        } else {
+            state.last_request_latency
+        }
     }
 
     /// Adds the members' endpoints after the configured endpoints. A new member reuses the slot of a former member.
@@ -225,6 +230,7 @@ impl Endpoints {
             }
             return Ok((candidate, state.names[candidate].clone()));
         }
+
         let retry_times = state.down_endpoints.values().map(|(retry_at, _)| *retry_at);
         Err(retry_times.min().unwrap_or(now))
     }
@@ -273,8 +279,10 @@ impl Endpoints {
     /// Records that an endpoint completed a write, so that it had applied everything committed before `started_at`.
     pub fn record_write(&self, index: usize, started_at: Instant) {
         let mut state = lock_mutex(&self.0);
-        (state.last_write, state.revision_confirmed_at) = (Some((index, started_at)), Some(started_at));
-        (state.last_write_latency, state.has_refreshed_since_write) = (started_at.elapsed(), false);
+        state.last_write = Some((index, started_at));
+        state.revision_confirmed_at = Some(started_at);
+        state.last_write_latency = started_at.elapsed();
+        state.has_refreshed_since_write = false;
         if index == state.preferred_index {
             state.postpone_discovery(started_at, Duration::ZERO);
         }
@@ -324,14 +332,18 @@ impl Endpoints {
     /// if the hedge must not be sent now. `is_ordered_write` is set for a write that has a queue position.
     pub fn reserve_hedge(&self, slow_index: usize, is_ordered_write: bool, now: Instant) -> Option<usize> {
         let mut state = lock_mutex(&self.0);
-        let (count, is_in_use) = (state.names.len(), slow_index == state.preferred_index);
+        let count = state.names.len();
+        let is_in_use = slow_index == state.preferred_index;
         // An endpoint that is marked down takes its turn too, because nothing else would notice its recovery.
         let index = if is_in_use {
             (slow_index + 1 + state.hedging.hedge_count % (count - 1)) % count
         } else {
             state.preferred_index
         };
-        let is_allowed = (is_ordered_write && !is_in_use) || state.hedging.try_spend(is_in_use, now);
+
+        // The next write would have this write hedged anyway (see `hedging`).
+        let is_free = is_ordered_write && !is_in_use;
+        let is_allowed = is_free || state.hedging.try_spend(is_in_use, now);
         is_allowed.then_some(index)
     }
 }
@@ -364,22 +376,9 @@ pub(crate) fn choose_cluster(session: &Session, endpoints: &Endpoints, statuses:
         .map(|status| status.cluster_id)
         .collect();
     if clusters_with_leader.len() > 1 {
-        let names = endpoints.names();
-        let descriptions: Vec<String> = clusters_with_leader
-            .iter()
-            .map(|cluster_id| {
-                let cluster_statuses = statuses.iter().filter(|status| status.cluster_id == *cluster_id);
-                let addresses: Vec<&str> = cluster_statuses.map(|status| &*names[status.index]).collect();
-                format!("cluster {cluster_id} at {}", addresses.join(", "))
-            })
-            .collect();
-        let message = format!(
-            "the endpoints belong to different clusters, and each has a leader: {}. Use the endpoints of one \
-             cluster only",
-            descriptions.join("; ")
-        );
-        return Err(Error::Rejected(Reason::ClusterIdMismatch, message));
+        return Err(ambiguous_cluster_error(endpoints, statuses, &clusters_with_leader));
     }
+
     endpoints.set_cluster_known(!statuses.is_empty());
     let Some(first_status) = statuses.first() else {
         return Ok(());
@@ -389,12 +388,14 @@ pub(crate) fn choose_cluster(session: &Session, endpoints: &Endpoints, statuses:
     } else if session.cluster_id() == 0 {
         session.adopt_cluster(first_status.cluster_id);
     }
+
     let cluster_id = session.cluster_id();
     let cluster_statuses = || statuses.iter().filter(|status| status.cluster_id == cluster_id);
     let Some(newest_revision) = cluster_statuses().map(|status| status.revision).max() else {
         return Ok(());
     };
     session.observe_revision(cluster_id, newest_revision);
+
     let mut candidates: Vec<_> = cluster_statuses().filter(|status| status.has_leader).collect();
     if candidates.is_empty() {
         // Without a leader, a lagging node cannot catch up.
@@ -405,6 +406,21 @@ pub(crate) fn choose_cluster(session: &Session, endpoints: &Endpoints, statuses:
         endpoints.prefer(candidates[0].index);
     }
     Ok(())
+}
+
+fn ambiguous_cluster_error(endpoints: &Endpoints, statuses: &[EndpointStatus], cluster_ids: &BTreeSet<u64>) -> Error {
+    let names = endpoints.names();
+    let describe_cluster = |cluster_id: &u64| {
+        let cluster_statuses = statuses.iter().filter(|status| status.cluster_id == *cluster_id);
+        let addresses: Vec<&str> = cluster_statuses.map(|status| &*names[status.index]).collect();
+        format!("cluster {cluster_id} at {}", addresses.join(", "))
+    };
+    let descriptions: Vec<String> = cluster_ids.iter().map(describe_cluster).collect();
+    let message = format!(
+        "the endpoints belong to different clusters, and each has a leader: {}. Use the endpoints of one cluster only",
+        descriptions.join("; ")
+    );
+    Error::Rejected(Reason::ClusterIdMismatch, message)
 }
 
 #[cfg(test)]

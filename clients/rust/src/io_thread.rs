@@ -82,9 +82,8 @@ impl IoThread {
         F: Future<Output = ()> + Send + 'static,
     {
         let (result_sender, result_receiver) = oneshot::channel();
-        let _ = self
-            .job_sender()?
-            .send(Box::new(move || drop(tokio::spawn(task(result_sender)))));
+        let job_sender = self.job_sender()?;
+        let _ = job_sender.send(Box::new(move || drop(tokio::spawn(task(result_sender)))));
         result_receiver
             .await
             .unwrap_or_else(|_| Err(task_panic_error("request")))
@@ -115,13 +114,13 @@ fn acquire_thread(process_id: u32) -> std::io::Result<Arc<UnboundedSender<Job>>>
 /// Returns the job queue of a new thread or, at the limit, of the thread with the fewest clients.
 fn select_thread(threads: &mut Threads, max_threads: usize) -> std::io::Result<Arc<UnboundedSender<Job>>> {
     threads.retain(|queue| queue.strong_count() > 0);
-    let least_used = threads.iter().min_by_key(|queue| queue.strong_count());
-    if let Some(queue) = least_used
-        .filter(|_| threads.len() >= max_threads)
-        .and_then(Weak::upgrade)
-    {
-        return Ok(queue);
+    if threads.len() >= max_threads {
+        let least_used = threads.iter().min_by_key(|queue| queue.strong_count());
+        if let Some(queue) = least_used.and_then(Weak::upgrade) {
+            return Ok(queue);
+        }
     }
+
     let queue = Arc::new(start_thread()?);
     threads.push(Arc::downgrade(&queue));
     Ok(queue)
@@ -139,8 +138,10 @@ fn start_thread() -> std::io::Result<UnboundedSender<Job>> {
     std::thread::Builder::new()
         .name("danube-raft-io".to_owned())
         .spawn(thread_main)?;
+
     // The runtime is built last, because dropping it in the caller's async context would panic.
-    let _ = runtime_sender.send(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let _ = runtime_sender.send(runtime);
     Ok(job_sender)
 }
 

@@ -54,6 +54,16 @@ fn string_field(map: &Value, name: &str) -> Result<String> {
     map[name].as_str().map(str::to_owned).ok_or_else(unexpected_response)
 }
 
+/// The error for a membership change that is still in progress after `max_wait`.
+fn incomplete_change_error(progress: &Value, max_wait: Duration) -> Error {
+    let address = progress["raft_addr"].as_str().unwrap_or_default();
+    let cause = progress["waiting"].as_str().unwrap_or_default();
+    Error::Uncertain(format!(
+        "membership change did not complete within {max_wait:?}: {address}: {cause}. The cluster may still complete \
+         it; repeat the request to keep waiting"
+    ))
+}
+
 impl Client {
     /// Returns the Raft status of the node that serves the request.
     ///
@@ -162,13 +172,9 @@ impl Client {
         loop {
             let remaining_time = deadline.saturating_duration_since(Instant::now());
             if remaining_time.is_zero() {
-                let progress = last_progress.unwrap_or(Value::Nil);
-                let [address, cause] = ["raft_addr", "waiting"].map(|name| progress[name].as_str().unwrap_or_default());
-                return Err(Error::Uncertain(format!(
-                    "membership change did not complete within {max_wait:?}: {address}: {cause}. The cluster may still \
-                     complete it; repeat the request to keep waiting"
-                )));
+                return Err(incomplete_change_error(&last_progress.unwrap_or(Value::Nil), max_wait));
             }
+
             request.timeout = self.0.timeout.min(remaining_time);
             match self.0.call(request.clone()).await {
                 Ok(mut reply) => {
@@ -177,7 +183,10 @@ impl Client {
                     if progress["done"].as_bool() == Some(true) {
                         return Ok(node_id);
                     }
-                    may_have_started |= node_id != 0 || reply.has_lost_attempt;
+
+                    if node_id != 0 || reply.has_lost_attempt {
+                        may_have_started = true;
+                    }
                     request.cluster_id = reply.cluster_id;
                     if is_target_open && node_id != 0 {
                         // Pin the target that the leader chose, because a new leader would choose another target.

@@ -92,15 +92,18 @@ impl Pacing {
         let Some(outage) = self.outage else {
             return Ok(());
         };
+
         let mut turn_at = outage.previous_turn_at + outage.turn_delay.min(max_delay);
         if let Some(last_turn_at) = deadline.and_then(|deadline| deadline.checked_sub(LAST_TURN.min(max_delay))) {
-            if self.failed_at_by_index.values().any(|time| *time < last_turn_at) {
+            let has_untried_endpoint = self.failed_at_by_index.values().any(|time| *time < last_turn_at);
+            if has_untried_endpoint {
                 turn_at = turn_at.min(last_turn_at);
             }
         }
         if now < turn_at {
             return Err(turn_at.min(now + TURN_POLL_INTERVAL));
         }
+
         if now > turn_at + MAX_TURN_DELAY + self.grace(now) {
             // The client was idle, so its failures are outdated.
             self.end_outage();

@@ -42,7 +42,8 @@ impl RetryBudget {
     }
 
     fn recover(&mut self, now: Instant) {
-        let elapsed = now - self.recovered_at.replace(now).unwrap_or(now);
+        let elapsed = now - self.recovered_at.unwrap_or(now);
+        self.recovered_at = Some(now);
         if self.surplus_bytes < 0.0 {
             self.surplus_bytes /= elapsed.div_duration_f64(RECOVERY_HALF_LIFE).exp2();
         }

@@ -121,11 +121,9 @@ impl Session {
             .expect("the semaphore is never closed")
             .forget();
         let mut serials = lock_mutex(&self.serials);
+        let serial = serials.next;
         serials.next += 1;
-        InFlightWrite {
-            session: self,
-            serial: serials.next - 1,
-        }
+        InFlightWrite { session: self, serial }
     }
 
     pub fn low_water(&self) -> u64 {

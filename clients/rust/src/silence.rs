@@ -15,11 +15,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A suspect has the response time from the sending of a canary, and the margin from another node's response.
+/// A suspect has this long to respond, from the sending of a canary.
 const RESPONSE_TIME_FRACTION: f64 = 0.4;
-const MARGIN_FRACTION: f64 = 0.1;
-/// The margin grows with the stale read's latency, because a congested link also loses packets of the canaries.
-const MARGIN_LATENCY_FACTOR: u32 = 4;
+/// A suspect may also respond this much later than another node, which is the *lag tolerance*.
+const LAG_TOLERANCE_FRACTION: f64 = 0.1;
+/// The lag tolerance grows with the stale read's latency, because a congested link also loses packets of the canaries.
+const LAG_TOLERANCE_LATENCY_FACTOR: u32 = 4;
 /// A prompt node completes the linearizable read within this time.
 const PROMPT_FRACTION: f64 = 0.05;
 
@@ -63,12 +64,13 @@ impl Silence {
 
     /// Allows the caller to test a suspect, or returns when to call again.
     pub fn start_canary(&mut self, route: Route, timeout: Duration, now: Instant) -> Result<(), Instant> {
-        let last_event_at = self.sent_at.get(&route).max(self.canary_sent_at.get(&route.0));
+        let (index, _) = route;
+        let last_event_at = self.sent_at.get(&route).max(self.canary_sent_at.get(&index));
         let due_at = last_event_at.map_or(now, |time| *time + timeout / 2);
         if now < due_at {
             return Err(due_at);
         }
-        self.canary_sent_at.insert(route.0, now);
+        self.canary_sent_at.insert(index, now);
         Ok(())
     }
 
@@ -81,27 +83,48 @@ impl Silence {
     /// Records that a trial has completed, which may be at the suspect itself.
     pub fn record_trial(&mut self, trial: Trial, timeout: Duration, now: Instant) {
         self.record_completion(trial.route, trial.sent_at, now);
+
         let (index, traffic) = trial.route;
         let stale_latency = self.stale_latencies.entry(index).or_default();
         if traffic == Traffic::StaleCanary {
             *stale_latency = now - trial.sent_at;
         } else {
-            self.is_prompt
-                .insert(index, now <= trial.sent_at + timeout.mul_f64(PROMPT_FRACTION));
+            let is_prompt = now <= trial.sent_at + timeout.mul_f64(PROMPT_FRACTION);
+            self.is_prompt.insert(index, is_prompt);
         }
-        let mut start = now + timeout.mul_f64(MARGIN_FRACTION);
+
+        let mut start = now + timeout.mul_f64(LAG_TOLERANCE_FRACTION);
         if matches!(traffic, Traffic::StaleCanary | Traffic::LinearizableCanary) {
-            let response_due_at = trial.sent_at + timeout.mul_f64(RESPONSE_TIME_FRACTION);
-            start = start.max(response_due_at.max(now + MARGIN_LATENCY_FACTOR * *stale_latency));
+            start = start.max(now + LAG_TOLERANCE_LATENCY_FACTOR * *stale_latency);
+            start = start.max(trial.sent_at + timeout.mul_f64(RESPONSE_TIME_FRACTION));
         }
-        let (route, end) = ((trial.suspect_index, traffic), start + timeout);
-        let current = self.overtakings.get(&route).filter(|(_, period)| now < period.end);
-        // Of the nodes that complete the same canary, the fastest replaces the suspect.
-        let is_first = current.is_none_or(|(other, _)| other.sent_at < trial.sent_at);
-        if is_first && self.completed_at.get(&route) < Some(&trial.sent_at) {
-            let start = current.map_or(start, |(_, period)| period.start.min(start));
-            self.overtakings.insert(route, (trial, start..end));
+        self.record_overtaking(trial, start..start + timeout, now);
+    }
+
+    /// Counts a completed trial against its suspect during `period`, unless the suspect has kept up.
+    fn record_overtaking(&mut self, trial: Trial, mut period: Range<Instant>, now: Instant) {
+        let (_, traffic) = trial.route;
+        let suspect_route = (trial.suspect_index, traffic);
+        let has_kept_up = self
+            .completed_at
+            .get(&suspect_route)
+            .is_some_and(|time| *time >= trial.sent_at);
+        if has_kept_up {
+            return;
         }
+
+        let current = self
+            .overtakings
+            .get(&suspect_route)
+            .filter(|(_, current_period)| now < current_period.end);
+        if let Some((current_trial, current_period)) = current {
+            // Of the nodes that complete the same canary, the fastest replaces the suspect.
+            if current_trial.sent_at >= trial.sent_at {
+                return;
+            }
+            period.start = period.start.min(current_period.start);
+        }
+        self.overtakings.insert(suspect_route, (trial, period));
     }
 
     /// Returns the endpoint to use instead of a failed node, which has completed nothing sent within `duration`.
@@ -112,17 +135,21 @@ impl Silence {
         duration: Duration,
         now: Instant,
     ) -> Option<usize> {
-        if self
-            .sent_at
-            .get(&(index, traffic))
-            .is_some_and(|at| now < *at + duration)
-        {
+        let last_sent_at = self.sent_at.get(&(index, traffic));
+        if last_sent_at.is_some_and(|sent_at| now < *sent_at + duration) {
             return None;
         }
-        [Traffic::LinearizableCanary, traffic, Traffic::StaleCanary]
-            .into_iter()
-            .filter_map(|traffic| self.overtakings.get(&(index, traffic)))
-            .filter(|(trial, _)| is_silent || self.is_prompt.get(&trial.route.0) == Some(&true))
-            .find_map(|(trial, period)| period.contains(&now).then_some(trial.route.0))
+
+        for trial_traffic in [Traffic::LinearizableCanary, traffic, Traffic::StaleCanary] {
+            let Some((trial, period)) = self.overtakings.get(&(index, trial_traffic)) else {
+                continue;
+            };
+            let (other_index, _) = trial.route;
+            let is_other_prompt = self.is_prompt.get(&other_index) == Some(&true);
+            if period.contains(&now) && (is_silent || is_other_prompt) {
+                return Some(other_index);
+            }
+        }
+        None
     }
 }

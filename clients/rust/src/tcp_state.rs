@@ -9,12 +9,16 @@
 pub(crate) fn is_dead(descriptor: i32) -> bool {
     /// Less than the attempt timeout, and more than two retransmissions on a local network.
     const MAX_PACKET_GAP_MS: u32 = 900;
+
     // The start of `struct tcp_info`, up to `tcpi_last_ack_recv`.
-    let (mut info, mut length) = ([0_u32; 15], 4 * 15);
+    let mut info = [0_u32; 15];
+    let mut length = 4 * 15;
     let buffer = info.as_mut_ptr().cast();
     // SAFETY: The kernel writes at most `length` bytes, which is the size of `info`, whatever the descriptor.
     let status = unsafe { libc::getsockopt(descriptor, libc::IPPROTO_TCP, libc::TCP_INFO, buffer, &raw mut length) };
-    let (retransmit_count, ms_since_ack) = (info[0].to_ne_bytes()[2], info[14]);
+
+    let retransmit_count = info[0].to_ne_bytes()[2];
+    let ms_since_ack = info[14];
     // Unacknowledged data alone proves nothing, because it may have just been sent on an idle connection.
     status == 0 && retransmit_count > 0 && ms_since_ack > MAX_PACKET_GAP_MS
 }

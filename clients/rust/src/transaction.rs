@@ -97,7 +97,9 @@ impl Step {
     /// Writes a new version of an existing key, with the same value and the same lease or TTL.
     #[cfg(feature = "danube")]
     pub(crate) fn touch(key: &str) -> Step {
-        let (mut step, keep_value, keep_lease) = (Step::put(key, ""), true, true);
+        let keep_value = true;
+        let keep_lease = true;
+        let mut step = Step::put(key, "");
         step.arguments.extend([keep_value.into(), keep_lease.into()]);
         step
     }
@@ -230,6 +232,7 @@ impl Transaction {
                  first response was lost, and the results were too large for the nodes to cache"
             )));
         };
+
         let outputs = branch
             .iter()
             .map(|step| step.read_output(outputs.read_array()?.ok_or_else(unexpected_response)?, binary_keys))

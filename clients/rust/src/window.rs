@@ -36,8 +36,10 @@ struct WindowState {
     /// The permits that are free or in use. This exceeds the limit until enough requests have completed.
     issued_count: u32,
     load: u32,
-    /// The permits and the bytes of all requests, including those that wait.
-    demand: (u32, usize),
+    /// The permits of all requests, including those that wait.
+    demanded_permits: u32,
+    /// The size of all requests, including those that wait.
+    demanded_bytes: usize,
     recent_latency: Duration,
     base_latency: Duration,
     last_outcome_at: Option<Instant>,
@@ -56,23 +58,26 @@ pub(crate) struct Permit<'a> {
 
 impl Window {
     pub fn new(timeout: Duration) -> Window {
-        let (semaphore, mut state) = (Semaphore::new(MAX_WINDOW_PERMITS as usize), WindowState::default());
-        (state.limit, state.issued_count) = (MAX_WINDOW_PERMITS, MAX_WINDOW_PERMITS);
-        let state = Mutex::new(state);
+        let state = WindowState {
+            limit: MAX_WINDOW_PERMITS,
+            issued_count: MAX_WINDOW_PERMITS,
+            ..WindowState::default()
+        };
         Window {
-            semaphore,
+            semaphore: Semaphore::new(MAX_WINDOW_PERMITS as usize),
             timeout,
-            state,
+            state: Mutex::new(state),
         }
     }
 
     pub fn has_backlog(&self) -> bool {
-        let (permit_count, size_bytes) = lock_mutex(&self.state).demand;
-        permit_count > WINDOW_PERMITS_MIN || size_bytes > BACKLOG_BYTES
+        let state = lock_mutex(&self.state);
+        state.demanded_permits > WINDOW_PERMITS_MIN || state.demanded_bytes > BACKLOG_BYTES
     }
 
     pub async fn acquire(&self, weight: u32, size_bytes: usize) -> Permit<'_> {
         let has_waited = self.semaphore.available_permits() < weight as usize;
+        // The permit exists before the wait, so that a cancelled request also withdraws its demand.
         let mut permit = Permit {
             window: self,
             weight,
@@ -81,11 +86,14 @@ impl Window {
             has_waited,
         };
         {
-            let demand = &mut lock_mutex(&self.state).demand;
-            *demand = (demand.0 + weight, demand.1 + size_bytes);
+            let mut state = lock_mutex(&self.state);
+            state.demanded_permits += weight;
+            state.demanded_bytes += size_bytes;
         }
+
         let permits = self.semaphore.acquire_many(weight).await;
         permits.expect("the semaphore is never closed").forget();
+
         let mut state = lock_mutex(&self.state);
         state.load += weight;
         permit.load = state.load;
@@ -96,52 +104,64 @@ impl Window {
 impl Permit<'_> {
     /// Whether the request has waited so long that its response would probably miss the deadline.
     pub fn is_too_late(&self, deadline: Instant) -> bool {
-        self.has_waited && {
-            let state = lock_mutex(&self.window.state);
-            let latency = state.recent_latency.min(self.window.timeout / 2);
-            deadline < Instant::now() + latency + latency.saturating_sub(state.base_latency) / 2
+        if !self.has_waited {
+            return false;
         }
+        let state = lock_mutex(&self.window.state);
+        let latency = state.recent_latency.min(self.window.timeout / 2);
+        let queueing_time = latency.saturating_sub(state.base_latency);
+        deadline < Instant::now() + latency + queueing_time / 2
     }
 
     /// Adapts the limit to the time from the request's first attempt to its outcome.
     pub fn record_latency(&self, latency: Duration, has_failed: bool) {
-        let (timeout, mut state) = (self.window.timeout, lock_mutex(&self.window.state));
+        let timeout = self.window.timeout;
+        let target = (2 * timeout / 5).clamp(TARGET_LATENCY_MIN, MAX_TARGET_LATENCY);
+        let mut state = lock_mutex(&self.window.state);
         state.recent_latency = (7 * state.recent_latency + latency.min(timeout)) / 8;
-        let (now, target) = (
-            Instant::now(),
-            (2 * timeout / 5).clamp(TARGET_LATENCY_MIN, MAX_TARGET_LATENCY),
-        );
-        let pause = state.last_outcome_at.replace(now).map_or(latency, |time| now - time);
+
+        let now = Instant::now();
+        let pause = state.last_outcome_at.map_or(latency, |time| now - time);
+        state.last_outcome_at = Some(now);
         state.base_latency = if has_failed && latency > target {
             Duration::ZERO
         } else {
             state.base_latency.max(pause).min(latency)
         };
-        if self.load >= WINDOW_PERMITS_MIN {
-            // By the time a request misses the target, a spike has queued several times as much.
-            let is_queueing = latency > (target / 2).max(TARGET_LATENCY_MIN).max(2 * state.base_latency);
-            let target = target.max(2 * state.base_latency);
-            let estimate = (self.load * target).as_micros() / latency.as_micros().max(1);
-            let estimate = u32::try_from(estimate).unwrap_or(u32::MAX).min(2 * self.load);
-            let floor = if is_queueing { WINDOW_PERMITS_MIN } else { state.limit };
-            state.limit = estimate.clamp(floor, MAX_WINDOW_PERMITS);
+        if self.load < WINDOW_PERMITS_MIN {
+            return;
         }
+
+        let reachable_target = target.max(2 * state.base_latency);
+        let estimate = (self.load * reachable_target).as_micros() / latency.as_micros().max(1);
+        let new_limit = u32::try_from(estimate).unwrap_or(u32::MAX).min(2 * self.load);
+        // By the time a request misses the target, a spike has queued several times as much.
+        let is_queueing = latency > (target / 2).max(TARGET_LATENCY_MIN).max(2 * state.base_latency);
+        let floor = if is_queueing { WINDOW_PERMITS_MIN } else { state.limit };
+        state.limit = new_limit.clamp(floor, MAX_WINDOW_PERMITS);
     }
 }
 
 impl Drop for Permit<'_> {
     fn drop(&mut self) {
-        let (semaphore, mut state) = (&self.window.semaphore, lock_mutex(&self.window.state));
-        state.demand = (state.demand.0 - self.weight, state.demand.1 - self.size_bytes);
+        let mut state = lock_mutex(&self.window.state);
+        state.demanded_permits -= self.weight;
+        state.demanded_bytes -= self.size_bytes;
         if self.load > 0 {
             state.load -= self.weight;
             state.issued_count -= self.weight;
         }
-        if state.demand.0 == 0 {
-            (state.limit, state.recent_latency) = (MAX_WINDOW_PERMITS, Duration::ZERO);
+        let is_idle = state.demanded_permits == 0;
+        if is_idle {
+            state.limit = MAX_WINDOW_PERMITS;
+            state.recent_latency = Duration::ZERO;
         }
-        let removed_count = semaphore.forget_permits(state.issued_count.saturating_sub(state.limit) as usize);
-        semaphore.add_permits(state.limit.saturating_sub(state.issued_count) as usize);
+
+        // Only free permits can be removed. The rest of an excess is removed as further requests complete.
+        let excess_count = state.issued_count.saturating_sub(state.limit);
+        let missing_count = state.limit.saturating_sub(state.issued_count);
+        let removed_count = self.window.semaphore.forget_permits(excess_count as usize);
+        self.window.semaphore.add_permits(missing_count as usize);
         state.issued_count = state.issued_count.max(state.limit) - u32::try_from(removed_count).unwrap_or(0);
     }
 }

@@ -30,12 +30,27 @@ pub(crate) struct WriteOrder(Mutex<Queue>);
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// The writes by sequence number, each with its size, and the waker of its task while it waits for its turn.
-    writes: BTreeMap<u64, (usize, Option<Waker>)>,
+    /// The writes by sequence number.
+    writes: BTreeMap<u64, QueuedWrite>,
     next_number: u64,
     /// The writes below this number have requested their permits.
     permit_number: u64,
     progress_by_endpoint: BTreeMap<usize, Progress>,
+}
+
+#[derive(Debug, Default)]
+struct QueuedWrite {
+    size_bytes: usize,
+    /// Wakes the write's task while it waits for its turn.
+    waker: Option<Waker>,
+}
+
+impl QueuedWrite {
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
 }
 
 /// How far an endpoint has got in the queue.
@@ -59,22 +74,26 @@ impl Queue {
         if numbers.is_empty() {
             return;
         }
+
         let writes = self.writes.range(numbers.clone());
-        let cost_bytes = writes.map(|(_, (size_bytes, _))| size_bytes + BASE_COST_BYTES).sum();
-        if cost_bytes <= MAX_UNCOVERED_BYTES
-            || endpoints.with_retry_budget(|budget| budget.can_cover(cost_bytes, Instant::now()))
-        {
-            self.progress(endpoint_index).requested_number = end_number;
-            let writes = self.writes.range_mut(numbers);
-            writes.filter_map(|(_, (_, waker))| waker.take()).for_each(Waker::wake);
+        let cost_bytes = writes.map(|(_, write)| write.size_bytes + BASE_COST_BYTES).sum();
+        let is_affordable = cost_bytes <= MAX_UNCOVERED_BYTES
+            || endpoints.with_retry_budget(|budget| budget.can_cover(cost_bytes, Instant::now()));
+        if !is_affordable {
+            return;
+        }
+
+        self.progress(endpoint_index).requested_number = end_number;
+        for (_, write) in self.writes.range_mut(numbers) {
+            write.wake();
         }
     }
 
     /// Returns an endpoint that needs this write next.
     fn find_due_endpoint(&self, number: u64) -> Option<usize> {
         self.progress_by_endpoint.iter().find_map(|(index, progress)| {
-            (number < progress.requested_number && self.first_from(progress.sent_number) == Some(number))
-                .then_some(*index)
+            let is_due = number < progress.requested_number && self.first_from(progress.sent_number) == Some(number);
+            is_due.then_some(*index)
         })
     }
 
@@ -83,9 +102,8 @@ impl Queue {
     }
 
     fn wake_first_from(&mut self, number: u64) {
-        let first_write = self.writes.range_mut(number..).next();
-        if let Some(waker) = first_write.and_then(|(_, (_, waker))| waker.take()) {
-            waker.wake();
+        if let Some((_, first_write)) = self.writes.range_mut(number..).next() {
+            first_write.wake();
         }
     }
 }
@@ -96,7 +114,13 @@ impl WriteOrder {
         let mut queue = lock_mutex(&self.0);
         let number = queue.next_number;
         queue.next_number += 1;
-        queue.writes.insert(number, (size_bytes, None));
+        queue.writes.insert(
+            number,
+            QueuedWrite {
+                size_bytes,
+                waker: None,
+            },
+        );
         QueuePosition { queue: &self.0, number }
     }
 
@@ -158,6 +182,7 @@ impl QueuePosition<'_> {
             queue.wake_first_from(self.number + 1);
         }
         let permits = acquire_permits.await;
+
         let turn = self.wait_for(|queue| {
             let endpoint_index = endpoints.preferred_index();
             queue.request_writes(endpoint_index, self.number, endpoints);
@@ -174,7 +199,7 @@ impl QueuePosition<'_> {
             if let Some(result) = check(&mut queue) {
                 return Poll::Ready(result);
             }
-            queue.writes.entry(self.number).or_default().1 = Some(context.waker().clone());
+            queue.writes.entry(self.number).or_default().waker = Some(context.waker().clone());
             Poll::Pending
         })
         .await

@@ -103,6 +103,7 @@ impl Assignments {
                         is_claimed: false,
                     });
                 }
+
                 let mut expired_registration = lock_mutex(&self.expired_registration);
                 if expired_registration.as_bytes() == key {
                     expired_registration.clear();
@@ -128,6 +129,7 @@ impl Assignments {
             .as_mut()
             .filter(|last_marker| last_marker.topic == topic && !last_marker.is_claimed)?;
         last_marker.is_claimed = true;
+
         let source_key = last_marker
             .source_broker
             .map(|id| format!("{BROKERS_PREFIX}{id}{topic}"));
@@ -136,12 +138,18 @@ impl Assignments {
             .into_iter()
             .map(|broker| format!("{BROKERS_PREFIX}{broker}{topic}"))
             .find(|key| Some(key) != source_key.as_ref() && self.key_exists(key));
+
         let marker_key = format!("{UNASSIGNED_PREFIX}{topic}");
         let target_key = existing_key.as_deref().unwrap_or(key);
         let mut conditions = vec![Condition::mod_revision(&marker_key, last_marker.revision)];
-        conditions.extend(existing_key.as_deref().map(Condition::exists));
+        if let Some(existing_key) = &existing_key {
+            conditions.push(Condition::exists(existing_key));
+        }
+
         let mut steps = vec![Step::put(target_key, value), Step::delete(&marker_key)];
-        steps.extend(source_key.filter(|key| key != target_key).map(|key| Step::delete(&key)));
+        if let Some(source_key) = source_key.filter(|key| key != target_key) {
+            steps.push(Step::delete(&source_key));
+        }
         Some(ConditionalWrite { conditions, steps })
     }
 
@@ -154,7 +162,10 @@ impl Assignments {
     pub fn plan_failover(&self, key: &str) -> Option<ConditionalWrite> {
         let (broker, topic) = parse_assignment(key)?;
         let is_failover = registered_broker(&lock_mutex(&self.expired_registration)) == Some(broker);
-        is_failover.then(|| ConditionalWrite {
+        if !is_failover {
+            return None;
+        }
+        Some(ConditionalWrite {
             conditions: vec![Condition::exists(key)],
             steps: vec![
                 Step::delete(key),
@@ -194,6 +205,7 @@ impl Assignments {
         if !watches_markers && prefix != REGISTRATION_PREFIX {
             return None;
         }
+
         let opened_at = Instant::now();
         let event_batches = unfold(self.clone(), move |this| async move {
             // Newer changes still have their original events in flight.
@@ -209,6 +221,7 @@ impl Assignments {
             } else {
                 Vec::new()
             };
+
             let assignments = this.clone();
             // The state is read again when the broker polls the stream, because it may have done the work in the
             // meantime.
@@ -251,6 +264,7 @@ impl Assignments {
                 version: None,
             });
         }
+
         let mut record = (*self.mirror.get(&key).ok()??).clone();
         let mut marker: Value = serde_json::from_slice(&record.value).unwrap_or_default();
         if marker["ready"] == false {

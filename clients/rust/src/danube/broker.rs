@@ -82,13 +82,16 @@ pub async fn join_with_key_file(
     if let Some(key_file) = key_file {
         builder = builder.key_file(key_file);
     }
-    let (data_dir, client) = (data_dir.as_ref(), builder.build()?);
+    let client = builder.build()?;
+
+    let data_dir = data_dir.as_ref();
     let identity = Identity::of(data_dir).map_err(|error| {
         Error::Fatal(format!(
             "failed to load the broker ID from {}: {error}",
             data_dir.display()
         ))
     })?;
+
     let store = Store::open(&client).await?;
     Ok(Broker {
         id: identity.broker_id,

@@ -20,7 +20,8 @@ pub(super) fn to_metadata_error(error: Error) -> MetadataError {
 
 impl From<Event> for WatchEvent {
     fn from(event: Event) -> WatchEvent {
-        let (key, value) = (event.record.key.into_bytes(), event.record.value);
+        let key = event.record.key.into_bytes();
+        let value = event.record.value;
         let mod_revision = Some(to_i64(event.record.mod_revision));
         let version = Some(to_i64(event.record.version));
         match event.kind {

@@ -41,13 +41,18 @@ impl EventStream {
     pub async fn open(store: &Store, prefix: &str) -> Result<EventStream> {
         let operation_name = format!("watch {prefix}");
         let is_own_watch = store.registration.is_own_prefix(prefix);
-        let listing = is_own_watch.then(|| store.startup_listing.take()).flatten();
+        let listing = if is_own_watch {
+            store.startup_listing.take()
+        } else {
+            None
+        };
         let open = || EventStream::try_open(store, prefix, listing.as_ref());
         retry(&operation_name, is_outage, open).await
     }
 
     async fn try_open(store: &Store, prefix: &str, listing: Option<&Listing>) -> Result<EventStream> {
-        let (client, mut assignments) = (store.client().skip_non_utf8_keys(), BTreeMap::new());
+        let client = store.client().skip_non_utf8_keys();
+        let mut assignments = BTreeMap::new();
         let watch = if let Some(listing) = listing {
             assignments.clone_from(&listing.assignments);
             let request = client.watch(prefix).and(RECEIPTS_PREFIX);
@@ -82,8 +87,8 @@ impl EventStream {
                     .map_err(to_metadata_error)?;
                 // The broker may read related keys when it handles the event.
                 self.store.wait_for_mirror(event.record.mod_revision).await;
-                let expired_broker = registered_broker(&event.record.key).filter(|_| event.kind == Kind::Delete);
-                if expired_broker.is_some_and(|broker| self.store.registration.should_withhold_expiry(broker)) {
+
+                if self.is_withheld_expiry(&event) {
                     continue;
                 }
                 if is_repeated_assignment && self.is_broker_inactive().map_err(to_metadata_error)? {
@@ -92,12 +97,21 @@ impl EventStream {
                 }
                 return Ok(event.into());
             }
+
             match self.watch.changes().await {
                 Some(Ok(events)) => self.enqueue(events),
                 Some(Err(error)) => return Err(self.restart_watch(&error.to_string()).await),
                 None => return Err(self.restart_watch("the stream closed").await),
             }
         }
+    }
+
+    /// Whether the event is the expiry of a registration that this broker must not act on.
+    fn is_withheld_expiry(&self, event: &Event) -> bool {
+        let Some(broker) = registered_broker(&event.record.key) else {
+            return false;
+        };
+        event.kind == Kind::Delete && self.store.registration.should_withhold_expiry(broker)
     }
 
     /// Whether the broker whose assignments this stream watches is draining or drained.
@@ -122,16 +136,21 @@ impl EventStream {
 
     /// Applies an event to the known assignments. Fails only if the broker has been stopped.
     async fn track_assignment(&mut self, event: &Event, has_receipt: bool) -> Result<()> {
+        if !is_broker_prefix(&self.prefix) {
+            return Ok(());
+        }
         let record = &event.record;
-        let Some((_, topic)) = parse_assignment(&record.key).filter(|_| is_broker_prefix(&self.prefix)) else {
+        let Some((_, topic)) = parse_assignment(&record.key) else {
             return Ok(());
         };
         if event.kind == Kind::Put {
             self.assignments.insert(record.key.clone(), record.create_revision);
             return Ok(());
         }
+
         self.assignments.remove(&record.key);
-        let (history, operation_name) = (&self.store.history, format!("verify the delete of {}", record.key));
+        let history = &self.store.history;
+        let operation_name = format!("verify the delete of {}", record.key);
         let is_running = |_: &Error| history.ensure_running().is_ok();
         let verify = || self.verify_unassignment(record, topic, has_receipt);
         retry(&operation_name, is_running, verify).await
@@ -139,9 +158,11 @@ impl EventStream {
 
     /// Stops the broker unless Danube can handle the delete of an assignment.
     async fn verify_unassignment(&self, deleted: &Record, topic: &str, has_receipt: bool) -> Result<()> {
-        let (history, mirror) = (&self.store.history, &self.store.mirror);
+        let history = &self.store.history;
+        let mirror = &self.store.mirror;
         history.verify().await?;
         mirror.wait(deleted.mod_revision).await?;
+
         if !has_receipt && !has_legacy_broker(mirror)? {
             let key = &deleted.key;
             let change_evidence = format!("a client other than a broker, such as `danube-raft restore`, deleted {key}");
@@ -180,6 +201,7 @@ impl EventStream {
             Ok(new_stream) => new_stream,
             Err(error) => return to_metadata_error(error),
         };
+
         // Danube does not reload its assignments, so it would keep serving a topic that it has lost.
         let mut old_assignments = std::mem::replace(self, new_stream).assignments;
         old_assignments.retain(|key, revision| self.assignments.get(key) != Some(revision));
@@ -187,6 +209,7 @@ impl EventStream {
             let cause = format!("it lost topic {topic} during a gap in its watch ({cause})");
             return to_metadata_error(self.store.history.report_lost_topic(&cause));
         }
+
         // The new watch starts before the broker reloads its state, so no change is missed.
         self.store.wait_for_mirror(self.watch.revision()).await;
         // Danube's brokers match the word "lagged".

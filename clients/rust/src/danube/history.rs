@@ -100,7 +100,10 @@ impl History {
 
     /// Fails if the broker has been stopped.
     pub fn ensure_running(&self) -> Result<()> {
-        self.stop_error.get().cloned().map_or(Ok(()), Err)
+        match self.stop_error.get() {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Waits until the broker is stopped.
@@ -119,7 +122,8 @@ impl History {
 
     /// Records the serial that a transaction found in the receipt or wrote to it. Transactions must not overlap.
     pub fn acknowledge_serial(&self, serial: u64) -> Result<()> {
-        self.check_no_lost_transactions(serial, self.acknowledged_serial.fetch_max(serial, Ordering::SeqCst))
+        let previous_serial = self.acknowledged_serial.fetch_max(serial, Ordering::SeqCst);
+        self.check_no_lost_transactions(serial, previous_serial)
     }
 
     /// Verifies that the store contains all acknowledged writes of this broker.
@@ -152,6 +156,7 @@ impl History {
                 }
             }
         };
+
         tokio::select! {
             new_cluster_id = session.wait_for_cluster_replacement() => {
                 let evidence = format!("cluster {new_cluster_id} has replaced cluster {}", session.cluster_id());

@@ -34,7 +34,8 @@ const RESERVED_PREFIXES: [&str; 7] = [
 fn is_reserved(key: &str) -> bool {
     // Every release has stored the keys of `storage.metadata_prefix: /counters` under their own names.
     let is_storage_metadata = key.starts_with(COUNTERS_PREFIX) && key.contains("/storage/topics/");
-    key.is_empty() || (RESERVED_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) && !is_storage_metadata)
+    let has_reserved_prefix = RESERVED_PREFIXES.iter().any(|prefix| key.starts_with(prefix));
+    key.is_empty() || (has_reserved_prefix && !is_storage_metadata)
 }
 
 /// Returns the name under which a key of Danube is stored.
@@ -60,8 +61,14 @@ pub(super) fn has_reserved_names(prefix: &str) -> bool {
 
 /// Returns where else Danube's keys that start with `prefix` are stored, if not all of them are below `prefix`.
 pub(super) fn escaped_prefix(prefix: &str) -> Option<String> {
-    let escaped_prefix = has_reserved_names(prefix).then(|| format!("{ESCAPE_PREFIX}{prefix}"));
-    escaped_prefix.filter(|escaped_prefix| !escaped_prefix.starts_with(prefix))
+    if !has_reserved_names(prefix) {
+        return None;
+    }
+    let escaped_prefix = format!("{ESCAPE_PREFIX}{prefix}");
+    if escaped_prefix.starts_with(prefix) {
+        return None;
+    }
+    Some(escaped_prefix)
 }
 
 /// Returns the prefix that the mirror loads for a stored key or prefix: `a/` for `a/b/c`.

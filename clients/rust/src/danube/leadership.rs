@@ -56,9 +56,12 @@ impl Leadership {
         store.registration.set_broker_id(broker_id);
         let (drop_guard, drop_signal) = oneshot::channel();
         let lock = Arc::new(Mutex::new(None));
-        let (task_store, held_lock) = (store.clone(), lock.clone());
+
+        let task_store = store.clone();
+        let held_lock = lock.clone();
         tokio::spawn(async move {
-            let (client, history) = (task_store.client().clone(), task_store.history.clone());
+            let client = task_store.client().clone();
+            let history = task_store.history.clone();
             let heartbeat_signal = Arc::new(Notify::new());
             let campaign = campaign_while_responsive(task_store, broker_id, held_lock, heartbeat_signal.clone());
             tokio::select! {
@@ -69,6 +72,7 @@ impl Leadership {
                 () = send_heartbeats(&heartbeat_signal) => {}
             }
         });
+
         Leadership(Arc::new(Candidate {
             mirror: store.mirror().clone(),
             broker_id,

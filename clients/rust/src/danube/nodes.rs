@@ -66,7 +66,8 @@ impl Nodes {
     }
 
     async fn node_status(&self) -> Result<ClusterStatusResponse> {
-        let (status, members) = (self.store.client.status().await?, self.store.client.members().await?);
+        let status = self.store.client.status().await?;
+        let members = self.store.client.members().await?;
         let (voters, learners): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.is_voter);
         let responding_member = members.iter().find(|member| member.node_id == status.node_id);
         Ok(ClusterStatusResponse {
@@ -101,7 +102,8 @@ impl Nodes {
     /// Returns [`Reason::MemberExists`] if the node is already a voter, and [`Reason::Refused`] for the ID of a node
     /// without its address. Otherwise fails like [`Client::add_member`].
     pub async fn add(&self, request: &AddNodeRequest) -> Result<AddNodeResponse> {
-        let (mut node_id, address) = (request.node_id, &request.addr);
+        let mut node_id = request.node_id;
+        let address = &request.addr;
         let message = if !address.is_empty() {
             node_id = self.add_learner(address).await?;
             format!("added node {node_id} at {address} as a learner")
@@ -125,6 +127,7 @@ impl Nodes {
             );
             return Err(Error::Rejected(Reason::Refused, message));
         }
+
         let members = self.store.client.members().await?;
         let mut voters = members.iter().filter(|member| member.is_voter);
         if voters.any(|member| member.raft_address == address) {

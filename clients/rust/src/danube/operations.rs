@@ -46,9 +46,11 @@ impl Store {
     /// write is deferred.
     fn outage_policy(&self, key: &str) -> OutagePolicy {
         let creates_topic = key.starts_with(UNASSIGNED_PREFIX) && !self.assignments.is_topic_move(key);
-        if creates_topic || key.starts_with(LOAD_REPORTS_PREFIX) || key == LEADER_KEY {
+        let is_periodic_report = key.starts_with(LOAD_REPORTS_PREFIX) || key == LEADER_KEY;
+        let is_cursor = key.starts_with("/topics/") && key.contains("/subscriptions/") && key.ends_with("/cursor");
+        if creates_topic || is_periodic_report {
             OutagePolicy::Fail
-        } else if key.starts_with("/topics/") && key.contains("/subscriptions/") && key.ends_with("/cursor") {
+        } else if is_cursor {
             OutagePolicy::Defer
         } else {
             OutagePolicy::Wait
@@ -139,12 +141,17 @@ impl MetadataStore for Store {
             }
             return result;
         }
-        let value = serde_json::to_vec(&restore_rebalance_target(mirror, key, value).map_err(to_metadata_error)?)?;
+
+        let value = restore_rebalance_target(mirror, key, value).map_err(to_metadata_error)?;
+        let value = serde_json::to_vec(&value)?;
         if let Some(assignment) = self.assignments.plan_assignment(key, &value) {
             // If this fails, the marker remains and its event is repeated.
             return self.finish_write(key, self.writer.transact(assignment).await).await;
         }
-        if self.assignments.is_topic_move(key) && matches!(mirror.get(key), Ok(Some(marker)) if marker.value == value) {
+
+        let is_repeated_move =
+            self.assignments.is_topic_move(key) && matches!(mirror.get(key), Ok(Some(marker)) if marker.value == value);
+        if is_repeated_move {
             return Ok(());
         }
         let completion = self.writer.write(key, Some(value), self.outage_policy(key)).await;
@@ -157,12 +164,14 @@ impl MetadataStore for Store {
         if self.assignments.should_skip_marker_delete(key) {
             return Ok(());
         }
+
         if let Some(failover) = self.assignments.plan_failover(key) {
             // If this fails, the assignment remains and the broker's expiry is repeated.
             let completion = self.writer.transact(failover).await.map_err(to_metadata_error)?;
             self.wait_for_mirror(completion.revision).await;
             return Ok(());
         }
+
         let completion = self.writer.write(key, None, OutagePolicy::Wait).await;
         self.finish_write(key, completion).await
     }
@@ -173,14 +182,16 @@ impl MetadataStore for Store {
             Some((events.next().await, events))
         });
         let repeated_events = iter(self.assignments.repeated_events(prefix)).flatten().map(Ok);
-        let (assignments, history) = (self.assignments.clone(), self.history.clone());
-        let stop_history = self.history.clone();
         // Repeating an event whose original is still in the backlog would only cost a failed transaction.
-        let events = select_with_strategy(changes, repeated_events, |()| PollNext::Left)
-            .take_until(async move { stop_history.wait_for_stop().await })
-            .chain(once(
-                async move { Err(to_metadata_error(history.wait_for_stop().await)) },
-            ));
+        let events = select_with_strategy(changes, repeated_events, |()| PollNext::Left);
+
+        let history = self.history.clone();
+        let stop_signal = async move { history.wait_for_stop().await };
+        let history = self.history.clone();
+        let stop_error = async move { Err(to_metadata_error(history.wait_for_stop().await)) };
+        let events = events.take_until(stop_signal).chain(once(stop_error));
+
+        let assignments = self.assignments.clone();
         Ok(WatchStream::new(events.inspect(move |event| {
             if let Ok(event) = event {
                 assignments.record_delivery(event);
@@ -193,21 +204,28 @@ impl MetadataStore for Store {
             // A standalone broker's registration does not need to expire.
             return self.put(key, value, MetaOptions::None).await;
         }
-        let (key, value) = (&*to_stored_key(key), serde_json::to_vec(&value)?);
+        let key = &*to_stored_key(key);
+        let value = serde_json::to_vec(&value)?;
+        let is_registration = registered_broker(key).is_some();
+
+        let started_at = Instant::now();
         // Danube drains a broker after four failed renewals, although a TTL does not run while the cluster has no
         // leader.
-        let (started_at, is_registration) = (Instant::now(), registered_broker(key).is_some());
         let should_retry =
             |error: &Error| is_outage(error) && (is_registration || started_at.elapsed() + RETRY_DELAY < ttl);
         let operation_name = format!("renew {key}");
         let renewal = retry(&operation_name, should_retry, || self.renew_ttl_key(key, &value, ttl));
         let result = self.history.run_unless_stopped(renewal).await;
         let written = result.map_err(to_metadata_error)?;
-        let (mut revision, previous) = (written.revision, written.previous);
+
+        let mut revision = written.revision;
         if is_registration {
             self.registration.record_renewal(ttl);
             // The nodes create no event for a put that only renews a TTL.
-            if previous.is_some_and(|previous| previous.mod_revision == revision) {
+            if written
+                .previous
+                .is_some_and(|previous| previous.mod_revision == revision)
+            {
                 revision = self.publish_renewal(key, revision).await;
             }
         }

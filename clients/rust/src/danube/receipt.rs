@@ -64,9 +64,8 @@ impl Receipt {
             return Ok(());
         };
         for other_receipt in mirror.range(RECEIPTS_PREFIX)? {
-            if other_receipt.mod_revision < own_receipt.create_revision
-                && json_field(&other_receipt, "broker") == **broker_id
-            {
+            let is_old = other_receipt.mod_revision < own_receipt.create_revision;
+            if is_old && json_field(&other_receipt, "broker") == **broker_id {
                 let if_unchanged =
                     Transaction::when([Condition::mod_revision(&other_receipt.key, other_receipt.mod_revision)]);
                 client

@@ -43,10 +43,10 @@ impl RegistrationState {
     }
 
     fn has_been_present_for_ttl(&self) -> bool {
-        !self.is_absent()
-            && self
-                .returned_at
-                .is_none_or(|returned_at| returned_at.elapsed() >= self.ttl)
+        let has_just_returned = self
+            .returned_at
+            .is_some_and(|returned_at| returned_at.elapsed() < self.ttl);
+        !self.is_absent() && !has_just_returned
     }
 }
 
@@ -83,17 +83,20 @@ impl Registration {
     }
 
     pub fn record_renewal(&self, ttl: Duration) {
-        let (mut state, now) = (lock_mutex(&self.state), Instant::now());
+        let mut state = lock_mutex(&self.state);
+        let now = Instant::now();
         if state.is_absent() {
             state.returned_at = Some(now);
         }
-        (state.ttl, state.renewed_at) = (ttl, Some(now));
+        state.ttl = ttl;
+        state.renewed_at = Some(now);
     }
 
     /// Whether this broker should treat a broker as failed.
     pub fn has_expired(&self, broker: &str) -> bool {
         let state = *lock_mutex(&self.state);
-        state.broker_id.is_none_or(|own_id| own_id.to_string() != broker)
+        let is_other_broker = state.broker_id.is_none_or(|own_id| own_id.to_string() != broker);
+        is_other_broker
             && state.has_been_present_for_ttl()
             && matches!(self.mirror.get(&format!("{REGISTRATION_PREFIX}/{broker}")), Ok(None))
     }

@@ -84,9 +84,11 @@ impl Store {
         };
         retry("load the metadata", should_retry, || client.revision()).await?;
         client.0.session.pin_cluster();
+
         // A key of another application must not keep the brokers from starting.
         let mirror_client = client.skip_non_utf8_keys();
         let mirror = retry("load the metadata", should_retry, || mirror_client.mirror(ROOT_PREFIX)).await?;
+
         let history = Arc::new(History::new(client.clone(), Box::new(on_stop)));
         let registration = Arc::new(Registration::new(mirror.clone()));
         Ok(Store {

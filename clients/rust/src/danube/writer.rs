@@ -146,6 +146,7 @@ impl Writer {
         let (queue, writes) = mpsc::channel(MAX_QUEUED_WRITES);
         let (outage_sender, is_in_outage) = watch::channel(false);
         let last_commit_at = Arc::new(Mutex::new(Instant::now()));
+
         let task = WriterTask {
             client: client.clone(),
             mirror: mirror.clone(),
@@ -158,7 +159,8 @@ impl Writer {
             own_writes: HashMap::new(),
         };
         tokio::spawn(async move {
-            let (history, mirror) = (task.history.clone(), task.mirror.clone());
+            let history = task.history.clone();
+            let mirror = task.mirror.clone();
             tokio::select! {
                 biased;
                 _ = history.wait_for_stop() => {}
@@ -166,6 +168,7 @@ impl Writer {
                 () = task.run(writes) => {}
             }
         });
+
         Writer {
             queue,
             mirror: mirror.clone(),
@@ -183,7 +186,8 @@ impl Writer {
         value: Option<Vec<u8>>,
         outage_policy: OutagePolicy,
     ) -> Result<WriteCompletion> {
-        let (started_at, seen_revision) = (Instant::now(), self.mirror.revision());
+        let started_at = Instant::now();
+        let seen_revision = self.mirror.revision();
         let mod_revision = self.mirror.get(key)?.map_or(0, |record| record.mod_revision);
         let write = |responder| {
             QueuedWrite::Key(KeyWrite {
@@ -228,6 +232,7 @@ impl Writer {
                 Err(Error::Fatal(message.to_owned()))
             })
         });
+
         match outage_policy {
             OutagePolicy::Wait | OutagePolicy::Defer => completion.await,
             OutagePolicy::Fail => tokio::select! {
@@ -286,6 +291,7 @@ impl WriterTask {
             if backlog.is_empty() && queue.is_empty() {
                 self.forget_mirrored_writes();
             }
+
             let first_write = match backlog.pop_front() {
                 Some(write) => Ok(Some(write)),
                 None => timeout(HEARTBEAT_INTERVAL, queue.recv()).await,
@@ -324,31 +330,37 @@ impl WriterTask {
         for write in &mut batch {
             let own_write = self.own_writes.get(&write.key);
             if let Some(own_write) = own_write.filter(|own_write| own_write.revision > write.seen_revision) {
-                (write.mod_revision, write.seen_revision) = (own_write.mod_revision, own_write.revision);
+                write.mod_revision = own_write.mod_revision;
+                write.seen_revision = own_write.revision;
             }
         }
+
         loop {
             batch.retain(|write| !write.is_abandoned());
             let Some(outage_policy) = batch.first().map(|write| write.outage_policy) else {
                 return;
             };
+
             let unchanged_condition = |write: &KeyWrite| Condition::mod_revision(&write.key, write.mod_revision);
             let writes = ConditionalWrite {
                 conditions: batch.iter().map(unchanged_condition).collect(),
                 steps: batch.iter().map(KeyWrite::step).collect(),
             };
             let reads: Vec<Step> = batch.iter().map(|write| Step::get(&write.key)).collect();
+
             let abandonment = join_all(batch.iter_mut().map(|write| write.responder.closed()));
             let result = tokio::select! {
                 biased;
                 _ = abandonment, if outage_policy == OutagePolicy::Fail => return,
                 result = self.commit(&writes, &reads, outage_policy) => result,
             };
+
             match result {
                 Ok((completion, _)) if completion.is_applied => {
-                    return batch
-                        .into_iter()
-                        .for_each(|write| self.complete_write(write, completion));
+                    for write in batch {
+                        self.complete_write(write, completion);
+                    }
+                    return;
                 }
                 Ok((completion, records)) => {
                     let writes_with_records = batch.into_iter().zip(records);
@@ -374,7 +386,7 @@ impl WriterTask {
     fn complete_write(&mut self, write: KeyWrite, completion: WriteCompletion) {
         let own_write = OwnWrite {
             revision: completion.revision,
-            mod_revision: write.value.map_or(0, |_| completion.revision),
+            mod_revision: if write.value.is_some() { completion.revision } else { 0 },
             completed_at: Instant::now(),
         };
         self.own_writes.insert(write.key, own_write);
@@ -384,12 +396,16 @@ impl WriterTask {
     /// Returns the write if it should be retried. `current` is the key's record at `revision`.
     fn resolve_conflict(&self, mut write: KeyWrite, current: Option<Record>, revision: u64) -> Option<KeyWrite> {
         let mod_revision = current.as_ref().map_or(0, |record| record.mod_revision);
-        let is_delayed =
-            write.started_at.elapsed() > MAX_RECENT_WRITE_AGE || self.outage_ended_at > Some(write.started_at);
-        if mod_revision == write.mod_revision || !is_delayed {
-            (write.mod_revision, write.seen_revision) = (mod_revision, revision);
+        let is_conflict = mod_revision != write.mod_revision;
+        let has_outlasted_outage = self.outage_ended_at > Some(write.started_at);
+        let is_delayed = write.started_at.elapsed() > MAX_RECENT_WRITE_AGE || has_outlasted_outage;
+        let should_yield = is_conflict && is_delayed;
+        if !should_yield {
+            write.mod_revision = mod_revision;
+            write.seen_revision = revision;
             return Some(write);
         }
+
         let is_applied = current.map(|record| record.value) == write.value;
         let _ = write.responder.send(Ok(WriteCompletion { is_applied, revision }));
         None
@@ -412,6 +428,7 @@ impl WriterTask {
                 .then(write.steps.iter().cloned())
                 .otherwise([Step::get(&receipt.key)])
                 .otherwise(reads.iter().cloned());
+
             let mirror_revision = self.mirror.revision();
             let should_retry = |error: &Error| {
                 if is_outage(error) {
@@ -442,12 +459,19 @@ impl WriterTask {
                 }
             };
             self.history.acknowledge_serial(serial)?;
+            let has_receipt_changed = revision != self.receipt_revision;
+            self.receipt_revision = revision;
+
             let is_applied = serial == self.serial;
-            if std::mem::replace(&mut self.receipt_revision, revision) == revision || is_applied {
-                let revision = if is_applied { revision } else { outcome.revision };
-                let records = outputs.map(into_record).collect();
-                return Ok((WriteCompletion { is_applied, revision }, records));
+            if has_receipt_changed && !is_applied {
+                // An abandoned transaction was applied, so the receipt's condition has failed.
+                continue;
             }
+            let completion = WriteCompletion {
+                is_applied,
+                revision: if is_applied { revision } else { outcome.revision },
+            };
+            return Ok((completion, outputs.map(into_record).collect()));
         }
     }
 }
@@ -455,7 +479,8 @@ impl WriterTask {
 /// Returns a batch of `first_write` and the next writes of its kind, up to the first that does not fit.
 fn take_batch(first_write: KeyWrite, backlog: &mut VecDeque<QueuedWrite>) -> Vec<KeyWrite> {
     let mut seen_keys = HashSet::from([first_write.key.clone()]);
-    let (mut batch, mut overtaken_writes) = (vec![first_write], Vec::new());
+    let mut batch = vec![first_write];
+    let mut overtaken_writes = Vec::new();
     while batch[0].can_be_batched() && batch.len() < MAX_BATCH_WRITES {
         match backlog.pop_front() {
             Some(QueuedWrite::Key(write)) if write.fails_in_outage() != batch[0].fails_in_outage() => {
@@ -466,12 +491,14 @@ fn take_batch(first_write: KeyWrite, backlog: &mut VecDeque<QueuedWrite>) -> Vec
                 seen_keys.insert(write.key.clone());
                 batch.push(write);
             }
-            other => {
-                overtaken_writes.extend(other);
+            Some(write) => {
+                overtaken_writes.push(write);
                 break;
             }
+            None => break,
         }
     }
+
     for write in overtaken_writes.into_iter().rev() {
         backlog.push_front(write);
     }

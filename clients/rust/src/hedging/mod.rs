@@ -155,25 +155,27 @@ impl Hedging {
             MAX_BUDGET.min(hedge.remaining_budget + earned_hedges)
         });
         let is_allowed = if is_paced {
-            budget >= 1.0
-                && self
-                    .last_hedge
-                    .is_none_or(|hedge| now - hedge.sent_at >= HEDGE_INTERVAL)
+            let is_too_soon = self
+                .last_hedge
+                .is_some_and(|hedge| now - hedge.sent_at < HEDGE_INTERVAL);
+            budget >= 1.0 && !is_too_soon
         } else {
             budget >= 1.0 + PACED_RESERVE
         };
-        if is_allowed {
-            self.hedge_count += 1;
-            self.last_hedge = Some(LastHedge {
-                sent_at: now,
-                remaining_budget: budget - 1.0,
-                later_response_count: 0,
-            });
-            for class in LatencyClass::ALL {
-                self.latencies[class as usize].hold_delay(class, now);
-            }
+        if !is_allowed {
+            return false;
         }
-        is_allowed
+
+        self.hedge_count += 1;
+        self.last_hedge = Some(LastHedge {
+            sent_at: now,
+            remaining_budget: budget - 1.0,
+            later_response_count: 0,
+        });
+        for class in LatencyClass::ALL {
+            self.latencies[class as usize].hold_delay(class, now);
+        }
+        true
     }
 }
 

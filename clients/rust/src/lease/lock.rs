@@ -141,14 +141,19 @@ impl LockOptions {
                 Err(error) if error.reason() != Some(Reason::LeaseNotFound) => return Err(error),
                 Err(_) => {}
             }
+
             // The lease is lost, and its queue position with it. Queue again with a new lease.
             lease = loop {
                 sleep(backoff).await;
                 backoff = MAX_RETRY_BACKOFF.min(2 * backoff);
                 match client.lease(self.ttl).await {
-                    Err(error) if error.is_transient() && deadline.is_none_or(|deadline| Instant::now() < deadline) => {
+                    Ok(new_lease) => break new_lease,
+                    Err(error) => {
+                        let has_time_left = deadline.is_none_or(|deadline| Instant::now() < deadline);
+                        if !error.is_transient() || !has_time_left {
+                            return Err(error);
+                        }
                     }
-                    other => break other?,
                 }
             };
         }
@@ -159,6 +164,7 @@ impl LockOptions {
         let mut backoff = RETRY_BACKOFF_MIN;
         loop {
             let remaining_time = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            let is_last_poll = remaining_time == Some(Duration::ZERO);
             let poll_time = MAX_LONG_POLL_TIME.min(remaining_time.unwrap_or(MAX_LONG_POLL_TIME));
             let poll_time_ms = milliseconds(poll_time).unwrap_or(0);
             let arguments = vec![
@@ -168,29 +174,37 @@ impl LockOptions {
                 self.value.clone().into(),
             ];
             let request = client.request_for_lease(lease.shared.lease_id, "lock", arguments);
+
             match lease.hold(client.0.execute(request)).await? {
                 Ok(mut reply) => {
-                    let (fencing_token, waiters_ahead) = (reply.result.read_u64()?, reply.result.read_u64()?);
+                    let fencing_token = reply.result.read_u64()?;
+                    let waiters_ahead = reply.result.read_u64()?;
                     if waiters_ahead == 0 {
                         return Ok(fencing_token);
                     }
                 }
-                Err(error) if !error.is_transient() => return Err(error),
-                Err(error) if remaining_time == Some(Duration::ZERO) => return Err(error),
+                Err(error) if is_last_poll || !error.is_transient() => return Err(error),
                 Err(_) => {
                     sleep(backoff).await;
                     backoff = MAX_RETRY_BACKOFF.min(2 * backoff);
                 }
             }
-            if remaining_time == Some(Duration::ZERO) {
-                let (name, max_wait) = (&self.name, self.max_wait.unwrap_or_default());
-                let holder = self.look_up_holder(client).await.ok().flatten();
-                let other_holder = holder.filter(|holder| holder.lease != lease.id());
-                let explanation = other_holder.as_ref().map(explain_holder).unwrap_or_default();
-                let message = format!("timed out after {max_wait:?} waiting for lock {name}{explanation}");
-                return Err(Error::Rejected(Reason::Timeout, message));
+            if is_last_poll {
+                return Err(self.timeout_error(client, lease).await);
             }
         }
+    }
+
+    /// Builds the error for a wait that has timed out, which names the holder if possible.
+    async fn timeout_error(&self, client: &Client, lease: &Lease) -> Error {
+        let holder = self.look_up_holder(client).await.ok().flatten();
+        let other_holder = holder.filter(|holder| holder.lease != lease.id());
+        let explanation = other_holder.as_ref().map(explain_holder).unwrap_or_default();
+
+        let name = &self.name;
+        let max_wait = self.max_wait.unwrap_or_default();
+        let message = format!("timed out after {max_wait:?} waiting for lock {name}{explanation}");
+        Error::Rejected(Reason::Timeout, message)
     }
 
     /// Unlike [`Client::holder`], this does not transfer the data that shares the lock's name.
@@ -208,7 +222,8 @@ impl LockOptions {
 fn explain_holder(Record { key, lease, .. }: &Record) -> String {
     let segment = key.rsplit('/').next().unwrap_or(key);
     let is_lease_id = segment == lease.to_string() || segment == format!("{lease:x}");
-    if *lease == 0 || (segment.bytes().all(|byte| byte.is_ascii_digit()) && !is_lease_id) {
+    let is_other_number = segment.bytes().all(|byte| byte.is_ascii_digit()) && !is_lease_id;
+    if *lease == 0 || is_other_number {
         format!(": it is blocked by the key {key}, which is an ordinary record: use another name for the lock")
     } else {
         format!(": it is held by the key {key}")
@@ -245,6 +260,7 @@ async fn wait_for_key_change(client: &Client, key: &str, fencing_token: u64) -> 
     if !listing.records.iter().any(is_lock_key) {
         return Ok(true);
     }
+
     let mut watch = client.watch(key).from(listing.revision + 1).keys_only().await?;
     while let Some(event) = watch.next().await {
         // The watch covers a prefix, so it can match other keys.

@@ -127,6 +127,7 @@ impl Client {
                 "invalid lease TTL {ttl:?}: automatic renewal requires at least {TTL_MIN:?}"
             )));
         }
+
         // The grant outlives a dropped future, because only its response has the ID that the revocation needs.
         let client = self.clone();
         let grant_job = move |result_sender| async move {
@@ -144,13 +145,12 @@ impl Client {
             // The grant was slow, so the lease may be new or about to expire. Renew it to get a known start time.
             started_at = uptime();
             match self.keep_alive(lease_id, self.0.timeout).await {
+                Ok(()) => break,
                 Err(error) if error.reason() == Some(Reason::LeaseNotFound) => lease_id = self.grant(ttl).await?,
-                other => {
-                    other?;
-                    break;
-                }
+                Err(error) => return Err(error),
             }
         }
+
         let shared = Arc::new(SharedLease::new(self.clone(), lease_id, ttl, started_at));
         let (drop_guard, drop_signal) = oneshot::channel();
         tokio::spawn(maintain_lease(shared.clone(), drop_signal));
@@ -253,6 +253,7 @@ impl SharedLease {
                  paused"
             ));
         }
+
         if renewal.loss_reason.is_some() {
             State::Lost
         } else if 5 * now.saturating_sub(renewal.started_at) >= 2 * self.ttl {
@@ -273,10 +274,13 @@ impl SharedLease {
 
     /// Postpones the loss by the time for which the cluster's clock has paused. Nodes before 0.6.0 reject the request.
     async fn confirm(&self) -> Result<()> {
-        let (started_at, arguments) = (uptime(), vec![self.lease_id.id.into()]);
+        let started_at = uptime();
+        let arguments = vec![self.lease_id.id.into()];
         let mut request = self.client.request_for_lease(self.lease_id, "lease_confirm", arguments);
         request.timeout = request.timeout.min(self.renewal_timeout());
-        let remaining_time = Duration::from_millis(self.client.0.execute(request).await?.result.read_u64()?);
+        let mut reply = self.client.0.execute(request).await?;
+
+        let remaining_time = Duration::from_millis(reply.result.read_u64()?);
         if self.state() != State::Lost {
             let mut renewal = lock_mutex(&self.renewal);
             renewal.earliest_expiry = renewal.earliest_expiry.max(started_at + remaining_time);
@@ -319,18 +323,21 @@ impl SharedLease {
     async fn detect_loss(&self) {
         while self.state() != State::Lost {
             let time_until_loss = self.time_until_expiry().saturating_sub(self.ttl / 3);
-            let delay = time_until_loss.checked_sub(LAST_TURN).unwrap_or_else(|| {
+            let delay = if time_until_loss >= LAST_TURN {
+                time_until_loss.saturating_sub(LAST_TURN)
+            } else {
                 // The next turn of the renewals may come too late.
                 self.client.0.endpoints.with_pacing(Pacing::end_outage);
                 time_until_loss
-            });
+            };
             let _ = timeout(delay.clamp(Duration::from_millis(1), CLOCK_CHECK_INTERVAL), self.lost()).await;
         }
         self.loss_signal.notify_waiters();
     }
 
     async fn hold<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        let (mut loss_future, mut work) = (pin!(self.lost()), pin!(work));
+        let mut loss_future = pin!(self.lost());
+        let mut work = pin!(work);
         poll_fn(|context| {
             // After a process pause, another event may wake the work before the timer fires.
             if self.state() == State::Lost {
@@ -346,7 +353,8 @@ impl SharedLease {
 
     /// Whether the client has switched to another cluster since the lease was granted.
     fn is_cluster_replaced(&self) -> bool {
-        ![0, self.lease_id.cluster_id].contains(&self.client.0.session.cluster_id())
+        let current_cluster_id = self.client.0.session.cluster_id();
+        current_cluster_id != 0 && current_cluster_id != self.lease_id.cluster_id
     }
 
     async fn revoke(&self) -> Result<()> {
@@ -373,6 +381,7 @@ async fn maintain_lease(shared: Arc<SharedLease>, mut drop_signal: oneshot::Rece
         }
     }
     shared.mark_lost("it was dropped");
+
     // A TTL does not run while the cluster has no leader. Without retries, the lease would block its lock after an
     // outage.
     let deadline = Instant::now() + REVOKE_RETRY_WINDOW;
@@ -389,20 +398,23 @@ async fn keep_renewing(shared: &SharedLease) {
     let interval = shared.ttl / RENEWALS_PER_TTL;
     let mut started_at = lock_mutex(&shared.renewal).started_at;
     let mut next_renewal_at = deadline_after((started_at + interval).saturating_sub(uptime()));
-    let (mut renewals, mut confirmations) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let mut renewals = FuturesUnordered::new();
+    let mut confirmations = FuturesUnordered::new();
     loop {
         tokio::select! {
-            Some(()) = renewals.next() => {}
-            // A failed confirmation proves nothing.
-            Some(_) = confirmations.next() => {}
-            () = sleep_until(next_renewal_at) => {
-                if lock_mutex(&shared.renewal).started_at < started_at {
-                    confirmations.push(shared.confirm());
+                    Some(()) = renewals.next() => {}
+                    // A failed confirmation proves nothing.
+                    Some(_) = confirmations.next() => {}
+                    () = sleep_until(next_renewal_at) => {
+                        let is_renewal_missing = lock_mutex(&shared.renewal).started_at < started_at;
+        if is_renewal_missing {
+                            confirmations.push(shared.confirm());
+                        }
+                        started_at = uptime();
+                        next_renewal_at = deadline_after(interval);
+                        renewals.push(renew_with_retries(shared, next_renewal_at));
+                    }
                 }
-                (started_at, next_renewal_at) = (uptime(), deadline_after(interval));
-                renewals.push(renew_with_retries(shared, next_renewal_at));
-            }
-        }
     }
 }
 

@@ -146,6 +146,7 @@ impl<'a> IntoFuture for MirrorRequest<'a> {
                 view,
                 progress_request_signal: progress_request_signal.clone(),
             };
+
             let load_job = || async move {
                 // There is no data to serve yet, so a failure of the first listing is returned to the caller.
                 let watch = updater.load(prefixes).await?;
@@ -290,6 +291,7 @@ impl Mirror {
                 .wait_for(|view| view.revision >= revision || view.error.is_some())
                 .await;
         });
+
         let mut delay = PROGRESS_REQUEST_DELAY;
         while receive_until(deadline.min(Instant::now() + delay), &mut caught_up)
             .await
@@ -373,6 +375,7 @@ impl Updater {
                 Err(error) => break error,
             };
         };
+
         // Discard the records, because they would be mistaken for current data.
         let View { prefixes, revision, .. } = self.view.borrow().clone();
         self.view.send_replace(View {
@@ -411,6 +414,7 @@ impl Updater {
         if view.covers(&prefix) {
             return Ok(());
         }
+
         // The new prefix is listed first, because it is the one that may be denied.
         let mut prefixes = vec![prefix.clone()];
         let other_prefixes = view.prefixes.iter().filter(|other| !other.starts_with(&prefix));
@@ -433,8 +437,9 @@ impl Updater {
                 }
                 other => return other.map(Some),
             }
+
             self.view.send_if_modified(|view| {
-                view.disconnected_at = view.disconnected_at.or(Some(Instant::now()));
+                view.disconnected_at.get_or_insert_with(Instant::now);
                 false
             });
             tokio::select! {
@@ -453,8 +458,13 @@ impl Updater {
         };
         let mut watch_request = self.client.watch(&prefixes[0]);
         for (index, prefix) in prefixes.iter().enumerate() {
-            let range = self.client.range(prefix).for_watch();
-            let mut pages = if index == 0 { range } else { range.at(view.revision) }.pages();
+            let is_first_prefix = index == 0;
+            let mut range = self.client.range(prefix).for_watch();
+            if !is_first_prefix {
+                range = range.at(view.revision);
+            }
+
+            let mut pages = range.pages();
             while let Some(records) = pages.next().await? {
                 for record in records {
                     view.put(record);
@@ -462,13 +472,15 @@ impl Updater {
                 self.check_memory_limit(&view)?;
                 tokio::task::yield_now().await;
             }
-            if index == 0 {
+
+            if is_first_prefix {
                 view.revision = pages.revision();
                 watch_request = watch_request.from(view.revision + 1).in_cluster(pages.cluster_id());
             } else {
                 watch_request = watch_request.and(prefix);
             }
         }
+
         let watch = watch_request.await?;
         let old_record_count = self.view.borrow().entries.len();
         self.publish_view(view, old_record_count);
@@ -487,13 +499,14 @@ impl Updater {
                 tokio::task::yield_now().await;
             }
         }
+
         self.check_memory_limit(&view)?;
         view.revision = revision.max(view.revision);
-        view.disconnected_at = if is_connected_to_node {
-            None
+        if is_connected_to_node {
+            view.disconnected_at = None;
         } else {
-            view.disconnected_at.or(Some(Instant::now()))
-        };
+            view.disconnected_at.get_or_insert_with(Instant::now);
+        }
         self.publish_view(view, event_count);
         Ok(())
     }

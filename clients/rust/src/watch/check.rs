@@ -28,7 +28,7 @@ use crate::inbox::{Inbox, Sender};
 use crate::io_thread::receive_until;
 use crate::mutex::lock_mutex;
 use crate::pacing::MAX_HEARTBEAT_INTERVAL;
-use crate::wire::{empty_range_arguments, encode, nil_or, Header, Response};
+use crate::wire::{empty_range_arguments, encode, nil_or, Fields, Header, Response};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// After this time, a check is sent again, and hedged at the next node.
@@ -85,6 +85,7 @@ pub(super) fn subscribe(
         tokio::spawn(check.run());
         state
     });
+
     if let Some(arrival) = arrival {
         let mut schedule = lock_mutex(&state.schedule);
         schedule.last_check_at = Instant::now();
@@ -126,6 +127,7 @@ impl NodeCheck {
                 while timeout(HEARTBEAT_STREAM_DURATION, self.receive_heartbeats()).await == Ok(true) {}
             }
         };
+
         let check_periodically = async {
             let mut hedge_count = 0;
             loop {
@@ -139,6 +141,7 @@ impl NodeCheck {
                 }
             }
         };
+
         tokio::select! {
             () = self.state.faster_node.closed() => {}
             () = check_periodically => {}
@@ -149,54 +152,71 @@ impl NodeCheck {
     /// Postpones the checks until the connection is lost or the stream is about to expire, and returns whether to renew
     /// the stream. If an older node rejects the request, the checks continue.
     async fn receive_heartbeats(&self) -> bool {
-        let (mut inbox, id, requested_at) = (Inbox::new(), self.dispatcher.session.request_id(), Instant::now());
+        let mut inbox = Inbox::new();
+        let id = self.dispatcher.session.request_id();
+        let requested_at = Instant::now();
         let header = Header::new(id, milliseconds(MAX_HEARTBEAT_INTERVAL), None);
         let body = encode("watch_heartbeat", &header, &[]);
         let message = Message::new(id, body, ExpectedResponses::Stream, inbox.sender());
         self.dispatcher.connection(&self.endpoint).send(message);
+
         loop {
-            match inbox.receive().await {
+            let response = match inbox.receive().await {
                 Notification::Response(response) if is_success(&response, self.dispatcher.session.cluster_id()) => {
-                    let Ok(result) = response.result else { continue };
-                    let [elapsed, interval] =
-                        [0, 1].map(|index| Duration::from_millis(result.peek(index).as_u64().unwrap_or(0)));
-                    let (endpoints, elapsed) = (&self.dispatcher.endpoints, elapsed.min(requested_at.elapsed()));
-                    endpoints.with_pacing(|pacing| pacing.record_interval(interval, Instant::now()));
-                    let is_current = result.peek(0).as_u64().is_some();
-                    let mut schedule = lock_mutex(&self.state.schedule);
-                    schedule.last_check_at = schedule.last_check_at.max(requested_at + elapsed);
-                    if is_current {
-                        endpoints.postpone_discovery(&self.endpoint, requested_at + elapsed);
-                        schedule.heartbeat_at = Some(requested_at + elapsed);
-                    }
-                    let (age, slack) = (requested_at.elapsed(), endpoints.slack());
-                    let is_delayed = is_current && age > elapsed + MAX_HEARTBEAT_DELAY + slack;
-                    if age + slack >= HEARTBEAT_RENEWAL_AGE || (is_delayed && age >= EARLY_RENEWAL_AGE) {
-                        let written_at = endpoints.last_write_at(&self.endpoint);
-                        return written_at.is_none_or(|written_at| written_at.elapsed() > CHECK_INTERVAL);
-                    }
+                    response
                 }
                 Notification::Lost(..) => return false,
-                _ => {}
+                _ => continue,
+            };
+            let Ok(heartbeat) = response.result else { continue };
+            let is_renewal_due = self.record_heartbeat(&heartbeat, requested_at);
+            if is_renewal_due {
+                let written_at = self.dispatcher.endpoints.last_write_at(&self.endpoint);
+                return written_at.is_none_or(|written_at| written_at.elapsed() > CHECK_INTERVAL);
             }
         }
+    }
+
+    /// Counts a heartbeat as a check, and returns whether its stream is due for renewal.
+    fn record_heartbeat(&self, heartbeat: &Fields, requested_at: Instant) -> bool {
+        let elapsed_ms = heartbeat.peek(0).as_u64();
+        let is_current = elapsed_ms.is_some();
+        let elapsed = Duration::from_millis(elapsed_ms.unwrap_or(0)).min(requested_at.elapsed());
+        let interval = Duration::from_millis(heartbeat.peek(1).as_u64().unwrap_or(0));
+
+        let endpoints = &self.dispatcher.endpoints;
+        endpoints.with_pacing(|pacing| pacing.record_interval(interval, Instant::now()));
+        let up_to_date_at = requested_at + elapsed;
+        let mut schedule = lock_mutex(&self.state.schedule);
+        schedule.last_check_at = schedule.last_check_at.max(up_to_date_at);
+        if is_current {
+            endpoints.postpone_discovery(&self.endpoint, up_to_date_at);
+            schedule.heartbeat_at = Some(up_to_date_at);
+        }
+
+        let age = requested_at.elapsed();
+        let slack = endpoints.slack();
+        let is_about_to_expire = age + slack >= HEARTBEAT_RENEWAL_AGE;
+        let is_delayed = is_current && age > elapsed + MAX_HEARTBEAT_DELAY + slack;
+        is_about_to_expire || (is_delayed && age >= EARLY_RENEWAL_AGE)
     }
 
     fn next_check_at(&self) -> Instant {
         let last_check_at = lock_mutex(&self.state.schedule).last_check_at;
         let endpoints = &self.dispatcher.endpoints;
         let last_write_at = endpoints.last_write_at(&self.endpoint);
-        last_write_at.unwrap_or(last_check_at).max(last_check_at)
-            + CHECK_INTERVAL
-            + endpoints.slack()
-            + endpoints.grace()
+        let up_to_date_at = last_write_at.unwrap_or(last_check_at).max(last_check_at);
+        up_to_date_at + CHECK_INTERVAL + endpoints.slack() + endpoints.grace()
     }
 
     /// Runs one check, until this node or another completes it.
     async fn check(&self, hedge_count: &mut usize) {
-        let (mut inbox, started_at) = (Inbox::new(), Instant::now());
-        let (notifier, hedge_delay) = (inbox.sender(), lock_mutex(&self.state.schedule).hedge_delay);
+        let mut inbox = Inbox::new();
+        let started_at = Instant::now();
+        let notifier = inbox.sender();
+        let hedge_delay = lock_mutex(&self.state.schedule).hedge_delay;
         send_check(&self.dispatcher, &self.endpoint, None, notifier.clone());
+
         let find_faster_node = async {
             sleep(hedge_delay).await;
             // The node may have announced its interval in the meantime.
@@ -212,7 +232,8 @@ impl NodeCheck {
                 }
             }
         };
-        lock_mutex(&self.state.schedule).hedge_delay = tokio::select! {
+
+        let next_hedge_delay = tokio::select! {
             biased;
             () = self.wait_for_success(&mut inbox) => {
                 self.dispatcher.endpoints.postpone_discovery(&self.endpoint, started_at);
@@ -226,14 +247,17 @@ impl NodeCheck {
                 hedge_delay
             }
         };
+        lock_mutex(&self.state.schedule).hedge_delay = next_hedge_delay;
     }
 
     /// Sends a check to the next of the other endpoints, and returns the endpoint's index if it succeeds in time.
     async fn hedge(&self, hedge_count: &mut usize, check_started_at: Instant) -> Option<usize> {
-        let (names, mut inbox) = (self.dispatcher.endpoints.names(), Inbox::new());
+        let names = self.dispatcher.endpoints.names();
+        let mut inbox = Inbox::new();
         let other_indexes = (0..names.len()).filter(|index| names[*index] != self.endpoint);
         let endpoint_index = other_indexes.cycle().nth(*hedge_count % (names.len() - 1));
         *hedge_count += 1;
+
         if let Some(index) = endpoint_index {
             if self.dispatcher.connection(&self.endpoint).is_dead() {
                 self.dispatcher
@@ -241,6 +265,7 @@ impl NodeCheck {
             }
             send_check(&self.dispatcher, &names[index], None, inbox.sender());
         }
+
         let deadline = Instant::now() + CHECK_TIMEOUT + self.dispatcher.endpoints.slack();
         receive_until(deadline, self.wait_for_success(&mut inbox)).await?;
         endpoint_index

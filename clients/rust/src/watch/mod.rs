@@ -214,6 +214,7 @@ async fn start_watch(client: Client, arguments: Arguments, from: Option<u64>, cl
     if cluster_id == 0 {
         cluster_id = dispatcher.session.cluster_id();
     }
+
     let (task, watch) = create_watch(client, arguments, start_revision, cluster_id);
     tokio::spawn(task.run());
     Ok(watch)
@@ -327,23 +328,36 @@ impl Watch {
             let batch = match ready!(self.receiver.poll_recv(context)) {
                 Some(Ok(batch)) => batch,
                 _ if self.is_closed => return Poll::Ready(None),
-                other => {
-                    self.is_closed = true;
-                    let panic_error = || task_panic_error("watch");
-                    return Poll::Ready(Some(Err(other.and_then(Result::err).unwrap_or_else(panic_error))));
-                }
+                Some(Err(error)) => return self.close(error),
+                None => return self.close(task_panic_error("watch")),
             };
-            (self.received_revision, self.is_connected_to_node) = (batch.revision, batch.is_connected_to_node);
-            self.events = batch.events.into();
-            self.shared.queued_batch_count.fetch_sub(1, Ordering::Relaxed);
-            let unconsumed_bytes = &self.shared.unconsumed_bytes;
-            let old_bytes = unconsumed_bytes.fetch_sub(batch.size_bytes, Ordering::Relaxed);
-            if old_bytes >= CREDIT_WINDOW_BYTES / 2 && old_bytes - batch.size_bytes < CREDIT_WINDOW_BYTES / 2 {
-                self.shared.task_wakeup.notify_one();
-            }
+            self.consume_batch(batch);
         }
         self.revision = self.received_revision;
         Poll::Ready(Some(Ok(std::mem::take(&mut self.events).into())))
+    }
+
+    /// Returns the last item of the stream.
+    fn close(&mut self, error: Error) -> Poll<Option<Result<Vec<Event>>>> {
+        self.is_closed = true;
+        Poll::Ready(Some(Err(error)))
+    }
+
+    /// Takes the events of a batch, and frees its credit.
+    fn consume_batch(&mut self, batch: EventBatch) {
+        self.received_revision = batch.revision;
+        self.is_connected_to_node = batch.is_connected_to_node;
+        self.events = batch.events.into();
+
+        self.shared.queued_batch_count.fetch_sub(1, Ordering::Relaxed);
+        let old_bytes = self
+            .shared
+            .unconsumed_bytes
+            .fetch_sub(batch.size_bytes, Ordering::Relaxed);
+        // The task grants credit once half of the window is free.
+        if old_bytes >= CREDIT_WINDOW_BYTES / 2 && old_bytes - batch.size_bytes < CREDIT_WINDOW_BYTES / 2 {
+            self.shared.task_wakeup.notify_one();
+        }
     }
 
     /// Returns the revision up to which all events have been delivered. A new watch can resume at the next revision.
@@ -377,6 +391,7 @@ impl Stream for Watch {
                 None => return Poll::Ready(None),
             }
         }
+
         let event = self.events.pop_front();
         // The events are delivered one at a time, so the revision of the next one is not complete yet.
         self.revision = match self.events.front() {
@@ -405,6 +420,7 @@ impl WatchPosition {
             // A progress mark can arrive between the frames of a large revision.
             return Vec::new();
         }
+
         let mut events = std::mem::take(&mut self.partial_revision_events);
         received.retain(|event| event.record.mod_revision >= self.next_revision);
         events.append(&mut received);
@@ -412,6 +428,7 @@ impl WatchPosition {
             self.next_revision = last_revision + 1;
             return events;
         }
+
         self.next_revision = last_revision;
         // Usually all the events belong to one large revision.
         self.partial_revision_events = match events.partition_point(|event| event.record.mod_revision < last_revision) {
@@ -463,7 +480,8 @@ enum DisconnectReason {
 
 impl WatchTask {
     async fn run(mut self) {
-        let (mut endpoint_index, mut backoff) = (self.dispatcher.endpoints.preferred_index(), RECONNECT_BACKOFF_MIN);
+        let mut endpoint_index = self.dispatcher.endpoints.preferred_index();
+        let mut backoff = RECONNECT_BACKOFF_MIN;
         // The number of consecutive authentication failures.
         let mut auth_failure_count = 0;
         let mut auth_grace_ends_at = Instant::now();
@@ -474,21 +492,25 @@ impl WatchTask {
             let disconnect_reason = self.run_on_node(&endpoint_names[endpoint_index], arrival.take()).await;
             if let DisconnectReason::Lagging(faster_node) = disconnect_reason {
                 self.dispatcher.endpoints.deprioritize(endpoint_index);
-                (endpoint_index, arrival) = (faster_node.endpoint_index, Some(faster_node));
+                endpoint_index = faster_node.endpoint_index;
+                arrival = Some(faster_node);
                 continue;
             }
+
             if matches!(disconnect_reason, DisconnectReason::Unreachable) {
                 self.dispatcher.endpoints.record_failure(endpoint_index, Instant::now());
             }
             endpoint_index += 1;
             if self.failover_count == 0 {
-                (backoff, auth_failure_count) = (RECONNECT_BACKOFF_MIN, 0);
+                backoff = RECONNECT_BACKOFF_MIN;
+                auth_failure_count = 0;
             }
             self.failover_count += 1;
             if self.is_connected_to_node {
                 self.is_connected_to_node = false;
                 let _ = self.deliver_events(Vec::new(), 0);
             }
+
             let error = match disconnect_reason {
                 DisconnectReason::Dropped => return,
                 DisconnectReason::Failed(error) => Some(error),
@@ -509,6 +531,7 @@ impl WatchTask {
                 let _ = self.batch_sender.send(Err(error));
                 return;
             }
+
             tokio::select! {
                 () = self.wait_to_reconnect(backoff) => {}
                 () = self.batch_sender.closed() => return,
@@ -530,16 +553,20 @@ impl WatchTask {
     /// Returns an error if no endpoint belongs to the watch's cluster any longer.
     fn check_cluster_change(&self, other_cluster_id: u64, endpoint_count: usize) -> Option<Error> {
         let own_cluster_id = self.cluster_id;
-        let has_switched_cluster = ![0, own_cluster_id].contains(&self.dispatcher.session.cluster_id());
-        (self.failover_count > endpoint_count || has_switched_cluster).then(|| {
-            // A node of the old cluster may still serve reads, so make the next request repeat cluster discovery.
-            self.dispatcher.endpoints.set_cluster_known(false);
-            let message = format!(
-                "cannot resume the watch: the cluster ID changed from {own_cluster_id} to {other_cluster_id}; list \
-                 the keys and watch again"
-            );
-            Error::Rejected(Reason::ClusterIdMismatch, message)
-        })
+        let current_cluster_id = self.dispatcher.session.cluster_id();
+        let has_switched_cluster = current_cluster_id != 0 && current_cluster_id != own_cluster_id;
+        let has_tried_all_endpoints = self.failover_count > endpoint_count;
+        if !has_tried_all_endpoints && !has_switched_cluster {
+            return None;
+        }
+
+        // A node of the old cluster may still serve reads, so make the next request repeat cluster discovery.
+        self.dispatcher.endpoints.set_cluster_known(false);
+        let message = format!(
+            "cannot resume the watch: the cluster ID changed from {own_cluster_id} to {other_cluster_id}; list the \
+             keys and watch again"
+        );
+        Some(Error::Rejected(Reason::ClusterIdMismatch, message))
     }
 
     /// Runs the watch on one node until it fails or lags there.
@@ -560,6 +587,7 @@ impl WatchTask {
                 CREDIT_WINDOW_BYTES.saturating_sub(self.shared.unconsumed_bytes.load(Ordering::Relaxed)),
             ),
         };
+
         self.position.partial_revision_events.clear();
         self.arguments[1] = self.position.next_revision.into();
         self.arguments[2] = node_watch.credit_bytes.into();
@@ -569,6 +597,7 @@ impl WatchTask {
         if !node_watch.connection.send(message) || !node_watch.request_progress(ExpectedResponses::Stream) {
             return DisconnectReason::Lost;
         }
+
         // Wait for the connection.
         let connect_deadline = Instant::now() + self.connect_timeout + self.dispatcher.endpoints.grace();
         match receive_until(connect_deadline, inbox.receive()).await {
@@ -585,6 +614,7 @@ impl WatchTask {
                 }
             }
         }
+
         let disconnect_reason = self.receive_all(&mut node_watch, &mut inbox).await;
         // Cancel the watch explicitly, because the connection may outlive it.
         node_watch.send_control("watch_cancel", &[node_watch.id.into()], ExpectedResponses::Nothing);
@@ -595,15 +625,20 @@ impl WatchTask {
         let mut progress_requested_at = Instant::now();
         // When the oldest request without a response was sent.
         let mut unanswered_since = Some(progress_requested_at);
-        let (mut marked_at, mut is_awaiting_events) = (progress_requested_at, false);
-        // The ID of the check of the watch's position at a faster node, and that node.
-        let mut planned_move = (0, FasterNode::default());
+        let mut marked_at = progress_requested_at;
+        let mut is_awaiting_events = false;
+        // The watch moves to this node if the check of its position there succeeds.
+        let mut faster_node = FasterNode::default();
+        let mut position_check_id = 0;
         loop {
-            let (now, slack) = (Instant::now(), self.dispatcher.endpoints.slack());
+            let now = Instant::now();
+            let slack = self.dispatcher.endpoints.slack();
             let has_credit = self.available_credit(node_watch) >= to_i64(CREDIT_WINDOW_BYTES / 2);
-            if (has_credit || now >= node_watch.keep_alive_at) && !self.grant_credit(node_watch) {
+            let is_grant_due = has_credit || now >= node_watch.keep_alive_at;
+            if is_grant_due && !self.grant_credit(node_watch) {
                 return DisconnectReason::Lost;
             }
+
             let next_progress_request_at = self.next_progress_request_at(node_watch, progress_requested_at);
             let timeout = if is_awaiting_events {
                 self.transfer_timeout
@@ -621,17 +656,20 @@ impl WatchTask {
                             return DisconnectReason::Unreachable;
                         }
                         Notification::Response(response)
-                            if response.id == planned_move.0 && check::is_success(&response, self.cluster_id) =>
+                            if response.id == position_check_id && check::is_success(&response, self.cluster_id) =>
                         {
-                            return DisconnectReason::Lagging(planned_move.1);
+                            return DisconnectReason::Lagging(faster_node);
                         }
                         _ => continue,
                     };
-                    let (node_revision, credit_bytes) = (response.revision, node_watch.credit_bytes);
+
+                    let node_revision = response.revision;
+                    let old_credit_bytes = node_watch.credit_bytes;
                     if let Err(disconnect_reason) = self.receive(node_watch, response).await {
                         return disconnect_reason;
                     }
-                    let has_events = node_watch.credit_bytes < credit_bytes;
+
+                    let has_events = node_watch.credit_bytes < old_credit_bytes;
                     if has_events {
                         self.transfer_timeout = PROGRESS_TIMEOUT;
                     }
@@ -640,14 +678,15 @@ impl WatchTask {
                 }
                 () = self.shared.task_wakeup.notified() => {}
                 Ok(()) = node_watch.faster_node.changed() => {
-                    let faster_node = *node_watch.faster_node.borrow();
-                    planned_move = (self.check_position(faster_node.endpoint_index, inbox.sender()), faster_node);
+                    faster_node = *node_watch.faster_node.borrow();
+                    position_check_id = self.check_position(faster_node.endpoint_index, inbox.sender());
                 }
                 () = sleep_until(next_progress_request_at.min(node_watch.keep_alive_at)) => {
                     self.maybe_discover_members();
                     if self.next_progress_request_at(node_watch, progress_requested_at) > Instant::now() {
                         continue;
                     }
+
                     self.shared.is_progress_urgent.store(false, Ordering::Relaxed);
                     progress_requested_at = Instant::now();
                     marked_at = progress_requested_at;
@@ -728,15 +767,19 @@ impl WatchTask {
 
     async fn receive(&mut self, node_watch: &mut NodeWatch, response: Response) -> NodeResult {
         self.dispatcher.endpoints.with_pacing(Pacing::end_outage);
-        if ![0, response.cluster_id].contains(&self.cluster_id) {
+        if self.cluster_id != 0 && self.cluster_id != response.cluster_id {
             return Err(DisconnectReason::WrongCluster(response.cluster_id));
         }
         let mut frame = match response.result {
             Ok(frame) => frame,
             Err(error_response) => return Err(self.on_error_response(response.id == node_watch.id, error_response)),
         };
+
         self.cluster_id = response.cluster_id;
-        (self.is_connected_to_node, self.has_worked, self.failover_count) = (true, true, 0);
+        self.is_connected_to_node = true;
+        self.has_worked = true;
+        self.failover_count = 0;
+
         let (events, last_revision, size_bytes) = self
             .decode_frame(&mut frame, response.size as u64)
             .await
@@ -752,33 +795,39 @@ impl WatchTask {
 
     /// Decodes a frame. Returns the events of complete revisions, the frame's last revision, and the credit it used.
     async fn decode_frame(&mut self, frame: &mut Fields, size_bytes: u64) -> Result<(Vec<Event>, u64, u64)> {
-        if frame.read_u64()? != 0 {
+        let is_progress_mark = frame.read_u64()? != 0;
+        if is_progress_mark {
             let last_revision = frame.read_u64()?;
             let events = self.position.advance(Vec::new(), last_revision, false);
             return Ok((events, last_revision, 0));
         }
-        let (mut rows, mut events) = (frame.read_array()?.ok_or_else(unexpected_response)?, Vec::new());
+
+        let mut rows = frame.read_array()?.ok_or_else(unexpected_response)?;
+        let mut events = Vec::new();
         let mut row_count = 0;
         while let Some(row) = rows.read_array()? {
-            events.extend(Event::read(row, self.binary_keys)?);
+            if let Some(event) = Event::read(row, self.binary_keys)? {
+                events.push(event);
+            }
             row_count += 1;
             if row_count % EVENTS_PER_YIELD == 0 {
                 tokio::task::yield_now().await;
             }
         }
-        let (last_revision, has_more) = (frame.read_u64()?, frame.read_bool()?);
+
+        let last_revision = frame.read_u64()?;
+        let has_more = frame.read_bool()?;
         let events = self.position.advance(events, last_revision, has_more);
         Ok((events, last_revision, size_bytes))
     }
 
     /// Passes events to the application. `size_bytes` is the credit that is freed when it consumes them.
     fn deliver_events(&self, events: Vec<Event>, size_bytes: u64) -> NodeResult {
-        if events.is_empty()
-            && self.is_connected_to_node
-            && self.shared.queued_batch_count.load(Ordering::Relaxed) >= MAX_QUEUED_PROGRESS_MARKS
-        {
+        let is_progress_mark = events.is_empty() && self.is_connected_to_node;
+        if is_progress_mark && self.shared.queued_batch_count.load(Ordering::Relaxed) >= MAX_QUEUED_PROGRESS_MARKS {
             return Ok(());
         }
+
         self.shared.queued_batch_count.fetch_add(1, Ordering::Relaxed);
         self.shared.unconsumed_bytes.fetch_add(size_bytes, Ordering::Relaxed);
         let batch = EventBatch {

@@ -46,7 +46,8 @@ pub(crate) struct Handshake {
 
 impl Handshake {
     pub fn new(key: &UserKey) -> Handshake {
-        let (server_key, ephemeral_key) = (key.server_key.into(), SecretKey::generate(&mut OsRng));
+        let server_key = PublicKey::from(key.server_key);
+        let ephemeral_key = SecretKey::generate(&mut OsRng);
         Handshake {
             hello_box: SalsaBox::new(&server_key, &ephemeral_key),
             ephemeral_public_key: ephemeral_key.public_key(),
@@ -92,10 +93,11 @@ impl Handshake {
         )?;
         let client_key = self.client_key.public_key();
         let credentials = [&client_key.as_bytes()[..], &nonce_suffix, &vouch, properties].concat();
-        let nonce_suffix = 2_u64.to_be_bytes();
-        let ciphertext = session_box.encrypt(&nonce(b"CurveZMQINITIATE", &nonce_suffix), &*credentials)?;
+
+        let nonce_counter = 2_u64.to_be_bytes();
+        let ciphertext = session_box.encrypt(&nonce(b"CurveZMQINITIATE", &nonce_counter), &*credentials)?;
         self.session_box = Some(session_box);
-        Ok([b"\x08INITIATE", cookie, &nonce_suffix, &ciphertext].concat())
+        Ok([b"\x08INITIATE", cookie, &nonce_counter, &ciphertext].concat())
     }
 
     /// Verifies the node's READY command, which completes the handshake.
@@ -103,6 +105,7 @@ impl Handshake {
         let session_box = self.session_box.ok_or(CurveError)?;
         let (nonce_counter, ciphertext) = ready.split_first_chunk().ok_or(CurveError)?;
         session_box.decrypt(&nonce(b"CurveZMQREADY---", nonce_counter), ciphertext)?;
+
         let key = Arc::new(session_box);
         Ok((
             Encryptor {
@@ -128,6 +131,7 @@ impl Encryptor {
     pub fn encrypt(&mut self, body: &[u8]) -> Vec<u8> {
         self.nonce_counter += 1;
         let nonce_counter = self.nonce_counter.to_be_bytes();
+
         let mut message = Vec::with_capacity(MESSAGE_COMMAND.len() + nonce_counter.len() + TAG_BYTES + 1 + body.len());
         message.extend_from_slice(MESSAGE_COMMAND);
         message.extend_from_slice(&nonce_counter);
@@ -136,6 +140,7 @@ impl Encryptor {
         // The flags: no further frame follows.
         message.push(0);
         message.extend_from_slice(body);
+
         let nonce = nonce(b"CurveZMQMESSAGEC", &nonce_counter);
         let plaintext = &mut message[tag_offset + TAG_BYTES..];
         let result = self.key.encrypt_in_place_detached(&nonce, b"", plaintext);
@@ -158,12 +163,14 @@ impl Decryptor {
         if message.len() <= header_bytes + TAG_BYTES || !message.starts_with(MESSAGE_COMMAND) {
             return Err(CurveError);
         }
+
         let nonce_counter =
             <[u8; 8]>::try_from(&message[MESSAGE_COMMAND.len()..header_bytes]).map_err(|_| CurveError)?;
         if u64::from_be_bytes(nonce_counter) <= self.nonce_counter {
             return Err(CurveError);
         }
         self.nonce_counter = u64::from_be_bytes(nonce_counter);
+
         let nonce = nonce(b"CurveZMQMESSAGES", &nonce_counter);
         let mut body = message.split_off(header_bytes + TAG_BYTES);
         let tag = GenericArray::clone_from_slice(&message[header_bytes..]);

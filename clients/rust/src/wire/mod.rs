@@ -71,6 +71,7 @@ pub(crate) fn encode(op: &str, header: &Header, arguments: &[Value]) -> Vec<u8> 
         nil_or(header.session.map(|(_, serial, _)| serial)),
         nil_or(header.session.map(|(_, _, low_water)| low_water)),
     ];
+
     let field_count = u32::try_from(fields.len() + arguments.len()).expect("a request has few arguments");
     rmp::encode::write_array_len(&mut buffer, field_count).expect("writing to a Vec cannot fail");
     for field in fields.iter().chain(arguments) {
@@ -87,8 +88,18 @@ pub(crate) fn payload_bytes(arguments: &[Value]) -> usize {
 /// The arguments of an empty range read, which needs no permission. The response carries the current revision and
 /// confirms that the node serves reads.
 pub(crate) fn empty_range_arguments() -> Arguments {
-    let (nil, no, empty) = (|| Value::Nil, || Value::from(false), || Value::from(""));
-    vec![empty(), nil(), nil(), nil(), no(), no(), no(), empty(), empty()]
+    let prefix = Value::from("");
+    let limit = Value::Nil;
+    let page_token = Value::Nil;
+    let revision = Value::Nil;
+    let keys_only = Value::from(false);
+    let count_only = Value::from(false);
+    let reverse = Value::from(false);
+    let start = Value::from("");
+    let end = Value::from("");
+    vec![
+        prefix, limit, page_token, revision, keys_only, count_only, reverse, start, end,
+    ]
 }
 
 /// Encodes an optional argument, using nil for `None`.
@@ -120,12 +131,18 @@ impl Response {
             return Err(MalformedResponse);
         };
         let mut fields = Fields(fields.into_iter());
+
         let mut next_u64 = || fields.next().as_u64().ok_or(MalformedResponse);
         if next_u64()? != PROTOCOL_VERSION {
             return Err(MalformedResponse);
         }
-        let (id, status, cluster_id) = (next_u64()?, next_u64()?, next_u64()?);
-        let (_node_id, _term, revision) = (next_u64()?, next_u64()?, next_u64()?);
+        let id = next_u64()?;
+        let status = next_u64()?;
+        let cluster_id = next_u64()?;
+        let _node_id = next_u64()?;
+        let _term = next_u64()?;
+        let revision = next_u64()?;
+
         let result = if status == 0 {
             Ok(fields)
         } else {

@@ -90,11 +90,13 @@ impl Reader {
     pub async fn receive(&mut self) -> Result<Vec<u8>, Failure> {
         loop {
             let (flags, body) = read_frame(&mut self.stream).await?;
-            match &mut self.decryptor {
-                _ if flags & COMMAND_FLAG != 0 => {}
-                Some(decryptor) => return Ok(decryptor.decrypt(body)?),
-                None => return Ok(body),
+            if flags & COMMAND_FLAG != 0 {
+                continue;
             }
+            return match &mut self.decryptor {
+                Some(decryptor) => Ok(decryptor.decrypt(body)?),
+                None => Ok(body),
+            };
         }
     }
 }
@@ -121,9 +123,11 @@ async fn read_frame(stream: &mut BufReader<OwnedReadHalf>) -> Result<(u8, Vec<u8
     if length > MAX_FRAME_BYTES {
         return Err(Failure::Lost(NOT_A_NODE_MESSAGE.to_owned()));
     }
+
     // Grow the buffer as data arrives instead of trusting the announced length.
     let mut body = Vec::new();
-    if stream.take(length).read_to_end(&mut body).await? as u64 == length {
+    let received_bytes = stream.take(length).read_to_end(&mut body).await?;
+    if received_bytes as u64 == length {
         Ok((flags, body))
     } else {
         Err(Failure::Lost(NOT_A_NODE_MESSAGE.to_owned()))
@@ -139,10 +143,16 @@ fn greeting(mechanism: &[u8]) -> [u8; GREETING_BYTES] {
 
 /// Returns the halves of a connection that is not encrypted yet.
 fn split_stream(stream: TcpStream) -> (Writer, Reader) {
-    let ((read_half, stream), encryptor, decryptor) = (stream.into_split(), None, None);
-    let writer = Writer { stream, encryptor };
-    let stream = BufReader::with_capacity(1 << 16, read_half);
-    (writer, Reader { stream, decryptor })
+    let (read_half, write_half) = stream.into_split();
+    let writer = Writer {
+        stream: write_half,
+        encryptor: None,
+    };
+    let reader = Reader {
+        stream: BufReader::with_capacity(1 << 16, read_half),
+        decryptor: None,
+    };
+    (writer, reader)
 }
 
 /// Exchanges greetings and, with an access key, authenticates both sides. `key_source` appears in errors.
@@ -153,7 +163,8 @@ pub(crate) async fn perform_handshake(
 ) -> Result<(Writer, Reader), Failure> {
     let started_at = Instant::now();
     let (mut writer, mut reader) = split_stream(stream);
-    let (write_half, read_half) = (&mut writer.stream, &mut reader.stream);
+    let write_half = &mut writer.stream;
+    let read_half = &mut reader.stream;
     let greeting = greeting(if key.is_some() { b"CURVE" } else { b"NULL" });
     // Withhold the mechanism for now. On a mismatch, the node would disconnect before it reveals its own mechanism.
     write_half.write_all(&greeting[..MECHANISM_RANGE.start]).await?;
@@ -167,6 +178,7 @@ pub(crate) async fn perform_handshake(
     if peer_greeting[9] != 0x7f || peer_greeting[10] < 3 {
         return Err(Failure::Lost(NOT_A_NODE_MESSAGE.to_owned()));
     }
+
     let peer_mechanism = peer_greeting[MECHANISM_RANGE]
         .split(|byte| *byte == 0)
         .next()
@@ -193,6 +205,7 @@ pub(crate) async fn perform_handshake(
         expect_command(read_half, b"\x05READY", key_source).await?;
         return Ok((writer, reader));
     };
+
     let mut handshake = Handshake::new(key);
     write_frame(write_half, COMMAND_FLAG, &handshake.hello()).await?;
     let welcome = match expect_command(read_half, b"\x07WELCOME", key_source).await {
@@ -207,10 +220,13 @@ pub(crate) async fn perform_handshake(
         }
         other => other?,
     };
+
     let initiate = handshake.initiate(&welcome, SOCKET_PROPERTIES)?;
     write_frame(write_half, COMMAND_FLAG, &initiate).await?;
-    let (encryptor, decryptor) = handshake.ready(&expect_command(read_half, b"\x05READY", key_source).await?)?;
-    (writer.encryptor, reader.decryptor) = (Some(encryptor), Some(decryptor));
+    let ready = expect_command(read_half, b"\x05READY", key_source).await?;
+    let (encryptor, decryptor) = handshake.ready(&ready)?;
+    writer.encryptor = Some(encryptor);
+    reader.decryptor = Some(decryptor);
     Ok((writer, reader))
 }
 

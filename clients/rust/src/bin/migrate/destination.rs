@@ -78,13 +78,16 @@ impl Destination {
     async fn plan_batches(&self, copy: &MetadataCopy) -> Result<Vec<Vec<ConditionalWrite>>> {
         let read_result = self.read_existing(copy).await;
         let mut existing_values = read_result.context("failed to read from danube-raft")?;
-        let (mut batches, mut batch_bytes): (Vec<Vec<ConditionalWrite>>, usize) = (Vec::new(), 0);
+
+        let mut batches: Vec<Vec<ConditionalWrite>> = Vec::new();
+        let mut batch_bytes = 0;
         for (key, value) in &copy.values {
             match existing_values.remove(key) {
                 Some(existing_value) if existing_value == value.as_bytes() => continue,
                 Some(_) => bail!(foreign_metadata_message(key)),
                 None => {}
             }
+
             let write = (Condition::absent(key), Step::put(key, value.clone()));
             let write_bytes = 2 * key.len() + value.len();
             batch_bytes += write_bytes;
@@ -96,6 +99,7 @@ impl Destination {
                 }
             }
         }
+
         for (name, &last_id) in &copy.counters {
             let key = format!("{COUNTER_PREFIX}{name}");
             let (condition, last_allocated_id) = match existing_values.remove(&key) {
@@ -108,6 +112,7 @@ impl Destination {
             if last_allocated_id >= Some(last_id.max(MIN_RECOVERED_ID)) {
                 continue;
             }
+
             let missing_id_count =
                 last_allocated_id.and_then(|last_allocated_id| last_id.checked_sub(last_allocated_id));
             let missing_id_count = missing_id_count.with_context(|| foreign_metadata_message(&key))?;
@@ -116,6 +121,8 @@ impl Destination {
                 batches.push(vec![(condition, step)]);
             }
         }
+
+        // The keys of the copy have been removed above.
         match existing_values.keys().next() {
             Some(key) => bail!(foreign_metadata_message(key)),
             None => Ok(batches),

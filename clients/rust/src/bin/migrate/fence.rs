@@ -56,11 +56,13 @@ impl Fence {
         time_limit: Duration,
         output: &Output,
     ) -> Result<(Fence, MetadataCopy)> {
-        let (node_id, mut vote) = (learner.id, Vote::default());
+        let node_id = learner.id;
+        let mut vote = Vote::default();
         for attempt in 0..MAX_FENCE_ATTEMPTS {
             if attempt > 0 {
                 output.print("The metadata changed during the copy. Retrying after the brokers' next election.");
             }
+
             let read_next_term_and_membership = |replica: &Replica| {
                 let membership = replica.membership();
                 let is_ready = replica.is_caught_up && replica.vote > vote && membership.nodes.contains_key(&node_id);
@@ -78,18 +80,20 @@ impl Fence {
             };
             let acceptances =
                 try_join_all(voters.iter_mut().map(|voter| voter.send_heartbeat(vote, time_limit))).await?;
-            if acceptances.iter().all(|is_accepted| *is_accepted) {
-                let last_log_ids = try_join_all(voters.iter_mut().map(|voter| voter.last_log_id(time_limit))).await?;
-                let newest_log_id = last_log_ids.into_iter().max().flatten();
-                let read_state = |replica: &Replica| {
-                    (replica.last_log_id() >= newest_log_id && *replica.membership() == membership)
-                        .then(|| replica.state())
-                };
-                if let Ok((records, counters)) = learner.wait_for(IN_FLIGHT_ENTRIES_TIMEOUT, read_state).await {
-                    let mut copy = MetadataCopy::new(records, counters);
-                    copy.brokers = addresses;
-                    return Ok((Fence { vote, voters }, copy));
-                }
+            if acceptances.contains(&false) {
+                continue;
+            }
+
+            let last_log_ids = try_join_all(voters.iter_mut().map(|voter| voter.last_log_id(time_limit))).await?;
+            let newest_log_id = last_log_ids.into_iter().max().flatten();
+            let read_state = |replica: &Replica| {
+                let is_up_to_date = replica.last_log_id() >= newest_log_id && *replica.membership() == membership;
+                is_up_to_date.then(|| replica.state())
+            };
+            if let Ok((records, counters)) = learner.wait_for(IN_FLIGHT_ENTRIES_TIMEOUT, read_state).await {
+                let mut copy = MetadataCopy::new(records, counters);
+                copy.brokers = addresses;
+                return Ok((Fence { vote, voters }, copy));
             }
         }
         bail!(
@@ -179,7 +183,8 @@ impl Voter {
         stopped_ids: &watch::Sender<BTreeSet<u64>>,
         output: &Output,
     ) -> Result<Infallible> {
-        let (id, address) = (self.id, self.address.clone());
+        let id = self.id;
+        let address = self.address.clone();
         loop {
             tokio::select! {
                 () = wait_for_disconnect(&address) => {}
@@ -188,6 +193,7 @@ impl Voter {
             let was_fenced_at_disconnect = self
                 .fenced_at
                 .is_some_and(|fenced_at| fenced_at.elapsed() < LEADER_LEASE_DURATION);
+
             // A proxy can close the connection to a running broker, and a service manager can restart a stopped broker.
             while !self.renew_fence(vote).await? {
                 ensure!(
@@ -198,6 +204,7 @@ impl Voter {
                     output.print(&format!("Broker {id} at {address} has stopped."));
                 }
             }
+
             if stopped_ids.send_if_modified(|stopped_ids| stopped_ids.remove(&id)) {
                 output.print(&format!("Broker {id} at {address} is running again. Stop it."));
             }

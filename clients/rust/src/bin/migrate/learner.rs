@@ -48,11 +48,13 @@ impl Learner {
             "cannot fence a cluster that has only one voter: start a second broker with --join, and add it with \
              `danube-admin cluster add-node` and `promote-node`"
         );
+
         let (host, _) = listen_address.rsplit_once(':').context("--listen must be HOST:PORT")?;
         let listener = TcpListener::bind(listen_address).await;
         let listener = listener.with_context(|| format!("failed to listen at {listen_address}"))?;
         let port = listener.local_addr()?.port();
-        let (id, address) = (LEARNER_ID_BASE + u64::from(port), format!("{host}:{port}"));
+        let id = LEARNER_ID_BASE + u64::from(port);
+        let address = format!("{host}:{port}");
         // Danube cannot remove a learner, and openraft panics if a learner has lost entries that it acknowledged.
         ensure!(
             !status.learners.contains(&id),
@@ -79,6 +81,7 @@ impl Learner {
             replica,
             decode_errors,
         };
+
         let response = learner
             .wait_for_replication(time_limit, leader.add_node(request))
             .await?;

@@ -136,12 +136,14 @@ async fn migrate(options: &Options, output: &mut Output) -> Result<()> {
             export_metadata(options, &destination, time_limit, output).await?
         }
     };
+
     let file = options.file.display();
     let import_result = destination.import(&copy).await;
     import_result
         .with_context(|| format!("failed to import {file} (keep the file, and run the command again to resume)"))?;
     // A service manager may have restarted a broker during the import.
     check_brokers_stopped(&copy, options).await?;
+
     output.print(&format!(
         "Imported and verified {} key(s) and {} counter(s). Reset the brokers' message storage before you start the \
          patched brokers, or consumers may receive old messages instead of new ones: see \
@@ -163,11 +165,13 @@ async fn export_metadata(
     MetadataCopy::check_writable(&options.file)?;
     output.print(&format!("Checking the danube-raft nodes at {}.", options.endpoints));
     destination.check_empty().await?;
+
     let mut learner = Learner::join(&options.brokers, &options.listen, &credentials, time_limit).await?;
     output.print(&format!(
         "Joined the brokers as learner {}. Do not stop them yet.",
         learner.id
     ));
+
     // This check precedes the fence, because brokers that resume after a long fence delete stored messages.
     let read_state = |replica: &Replica| replica.is_caught_up.then(|| replica.state());
     let (records, counters) = learner.wait_for(time_limit, read_state).await?;
@@ -177,6 +181,7 @@ async fn export_metadata(
     output.print_checked(notice, time_limit).await?;
     // Tokio never removes the handler, so SIGHUP has no effect from here on.
     drop(signal(SignalKind::hangup()).context("failed to handle SIGHUP")?);
+
     let (fence, mut copy) = Fence::raise(&mut learner, &credentials, time_limit, output).await?;
     copy.admin_urls.extend(options.brokers.iter().cloned());
     hold_fence(fence, &copy, &options.file, output).await?;
@@ -209,7 +214,8 @@ async fn hold_fence(fence: Fence, copy: &MetadataCopy, path: &Path, output: &Out
 }
 
 async fn save_copy(copy: &MetadataCopy, path: &Path) -> Result<()> {
-    let (copy, path) = (copy.clone(), path.to_owned());
+    let copy = copy.clone();
+    let path = path.to_owned();
     spawn_blocking(move || copy.save(&path)).await?
 }
 
@@ -238,6 +244,7 @@ async fn check_brokers_stopped(copy: &MetadataCopy, options: &Options) -> Result
     let Some(cause) = causes.into_iter().flatten().next() else {
         return Ok(());
     };
+
     if copy.is_final {
         let mut copy = copy.clone();
         copy.is_final = false;

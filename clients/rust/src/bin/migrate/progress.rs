@@ -63,13 +63,16 @@ impl ProgressFile {
         if !is_current(file)? {
             return Ok(false);
         }
-        let (mut reader, mut line) = (BufReader::new(file), String::new());
+
+        let mut reader = BufReader::new(file);
+        let mut line = String::new();
         reader.read_line(&mut line)?;
         ensure!(
             line == self.header,
             "a run for other brokers uses it: choose another --file"
         );
         line.clear();
+
         output.print("An earlier run is still in progress. Its output follows.");
         loop {
             // The lock is tested first, so that the last pass reads the last line.

@@ -28,6 +28,7 @@ impl Replica {
         if request.prev_log_id.is_some_and(|previous| !self.contains(previous)) {
             return AppendResponse::Conflict;
         }
+
         for entry in request.entries {
             if !self.contains(entry.log_id) {
                 let conflict_position = self
@@ -37,9 +38,11 @@ impl Replica {
                 self.entries.push(entry);
             }
         }
+
         let last_id = self.last_log_id();
-        self.is_caught_up =
-            last_id >= request.leader_commit && last_id.is_some_and(|last_id| last_id.leader_id == self.vote.leader_id);
+        let has_committed_entries = last_id >= request.leader_commit;
+        let has_entry_of_leader = last_id.is_some_and(|last_id| last_id.leader_id == self.vote.leader_id);
+        self.is_caught_up = has_committed_entries && has_entry_of_leader;
         AppendResponse::Success
     }
 
@@ -58,10 +61,9 @@ impl Replica {
 
     /// Whether the replica has this entry of the leader. A snapshot is committed, so it matches every leader's log.
     fn contains(&self, id: LogId) -> bool {
-        self.snapshot
-            .last_applied_log
-            .is_some_and(|last_id| id.index <= last_id.index)
-            || self.entries.binary_search_by_key(&id, |entry| entry.log_id).is_ok()
+        let snapshot_end = self.snapshot.last_applied_log;
+        let is_in_snapshot = snapshot_end.is_some_and(|last_id| id.index <= last_id.index);
+        is_in_snapshot || self.entries.binary_search_by_key(&id, |entry| entry.log_id).is_ok()
     }
 
     pub fn last_log_id(&self) -> Option<LogId> {
@@ -79,7 +81,8 @@ impl Replica {
 
     /// Returns the records and the counters after the last entry.
     pub fn state(&self) -> (BTreeMap<String, Record>, BTreeMap<String, u64>) {
-        let (mut records, mut counters) = (self.snapshot.kv.clone(), self.snapshot.counters.clone());
+        let mut records = self.snapshot.kv.clone();
+        let mut counters = self.snapshot.counters.clone();
         for entry in &self.entries {
             if let Payload::Normal(command) = &entry.payload {
                 apply_command(command.clone(), &mut records, &mut counters);

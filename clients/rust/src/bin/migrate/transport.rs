@@ -42,6 +42,7 @@ impl Credentials {
             )),
             _ => None,
         };
+
         let bearer_header = |token: &String| format!("Bearer {}", token.trim()).parse();
         let authorization = options.token.as_ref().map(bearer_header).transpose();
         Ok(Credentials {
