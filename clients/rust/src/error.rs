@@ -152,6 +152,11 @@ impl ErrorResponse {
         matches!(self.status, 2..=10)
     }
 
+    /// Whether the request exceeds one of the node's size limits.
+    pub fn is_limit_error(&self) -> bool {
+        matches!(self.status, REQUEST_TOO_LARGE | TOO_MANY_OPERATIONS)
+    }
+
     /// Whether a retry may succeed, on another node or later on this node.
     pub fn is_transient(&self) -> bool {
         matches!(self.status, 11..=14) || (UNCERTAIN_STATUS_MIN..FATAL_STATUS_MIN).contains(&self.status)

@@ -4,8 +4,14 @@ use std::sync::{Arc, LazyLock};
 
 use futures_util::FutureExt as _;
 
+use super::attempt_history::WRITE_RETRY_WINDOW;
+use super::retry_policy::{MAX_UPLOAD_BACKOFF, RETRY_BACKOFF_MIN};
+use super::time_limits::{ATTEMPT_TIMEOUT, MAX_SERVER_TIMEOUT};
 use super::*;
+use crate::error::{OVERLOADED, STALE_SERIAL};
+use crate::retry_budget::BASE_COST_BYTES;
 use crate::watch::tests::{encode_response, CLUSTER_ID};
+use crate::wire::{DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_OPS};
 
 pub const SERIAL_INDEX: usize = 7;
 const ARGUMENTS_OFFSET: usize = 9;
@@ -72,7 +78,7 @@ fn session_at(revision: u64) -> &'static Session {
 
 pub fn new_call<'a>(session: &'a Session, endpoints: &'a Endpoints, request: &'a Request, now: Instant) -> Call<'a> {
     let start_write = || session.start_write().now_or_never().unwrap();
-    let write = request.is_write().then(start_write);
+    let write = request.traits().is_write.then(start_write);
     Call::new(session, endpoints, request, write, CONNECT_TIMEOUT, now)
 }
 
@@ -328,7 +334,7 @@ fn write_is_not_retried_after_the_deduplication_window() {
     let mut harness = start_request("a:1,b:2", request("put", 600_000));
     assert!(is_uncertain(&harness.run_until_error()));
     assert!(WRITE_RETRY_WINDOW < harness.elapsed() && harness.elapsed() <= WRITE_RETRY_WINDOW + 6 * ATTEMPT_TIMEOUT);
-    assert!(harness.call.current_attempt_started_at <= *START + WRITE_RETRY_WINDOW);
+    assert!(harness.call.history.current_started_at <= *START + WRITE_RETRY_WINDOW);
 }
 
 #[test]
@@ -573,7 +579,7 @@ fn lower_limit_of_another_node_leaves_a_large_write_uncertain() {
     assert_eq!(harness.send().fields[1].as_str(), Some("put"));
     harness.wait();
     assert_eq!(harness.elapsed(), ms(2_500));
-    harness.lose_connection(harness.call.current_attempt_id);
+    harness.lose_connection(harness.call.history.current_id);
     harness.report_limits(None).unwrap();
     assert!(is_uncertain(&harness.run_until_error()));
 }
@@ -589,7 +595,7 @@ fn oversized_retry_of_a_sent_write_is_uncertain() {
     let mut harness = start_call_in(session, "a:1,b:2", put.clone());
     harness.report_limits(Some(MAX_REQUEST_BYTES)).unwrap();
     harness.send();
-    harness.lose_connection(harness.call.current_attempt_id);
+    harness.lose_connection(harness.call.history.current_id);
     assert!(is_uncertain(&harness.run_until_error()));
     let error = start_call_in(session, "a:1,b:2", put).poll().unwrap_err();
     assert_eq!(
@@ -667,7 +673,7 @@ impl Harness {
     }
 
     fn error_at_deadline(&mut self) -> Error {
-        self.call.next_attempt(self.call.deadline).unwrap_err()
+        self.call.next_attempt(self.call.time_limits.deadline).unwrap_err()
     }
 
     /// Responds with success, and returns whether that completes the call.
@@ -707,9 +713,9 @@ fn hedge_of_a_session_read_is_linearizable() {
 fn write_is_rejected_only_if_its_hedge_was_withdrawn() {
     for is_withdrawn in [false, true] {
         let (mut harness, first_id) = start_slow_call(request("put", 1_000));
-        harness.hedge().unwrap();
+        let hedge_id = harness.hedge().unwrap();
         if is_withdrawn {
-            harness.call.on_hedge_withdrawn(harness.call.hedge_ids[0]);
+            harness.call.on_hedge_withdrawn(hedge_id);
         }
         assert_eq!(harness.reject(first_id, 1).is_err(), is_withdrawn);
         assert_eq!(is_uncertain(&harness.error_at_deadline()), !is_withdrawn);
@@ -795,7 +801,7 @@ impl Harness {
     fn complete_other_write(&self, elapsed_ms: u64) {
         let time = *START + ms(elapsed_ms);
         self.endpoints
-            .with_silence(|silence| silence.record_completion(self.call.route(0), time, time));
+            .with_silence(|silence| silence.record_completion(self.call.policy().route(0), time, time));
     }
 
     /// Returns when and where the request is sent again, if each node completes this many reads of every canary.
@@ -853,7 +859,7 @@ fn bulk_write_at_a_busy_node_is_retried_only_within_the_budget() {
 fn bulk_write_is_retried_as_often_as_the_budget_covers() {
     let mut harness = send_bulk_put(600_000);
     harness.run_until_error();
-    assert_eq!(harness.call.attempts.len(), 2);
+    assert_eq!(harness.call.history.sent_count(), 2);
 }
 
 #[test]
@@ -870,7 +876,7 @@ fn bulk_write_fails_over_only_to_a_node_with_better_canaries() {
 #[test]
 fn bulk_write_leaves_a_lagging_node_that_completes_only_old_writes() {
     let mut harness = send_bulk_put(0);
-    let (route, start) = (harness.call.route(0), *START);
+    let (route, start) = (harness.call.policy().route(0), *START);
     harness
         .endpoints
         .with_silence(|silence| silence.record_completion(route, start, start + ms(499)));
@@ -963,7 +969,7 @@ fn hedge_is_charged_to_the_retry_budget() {
 #[test]
 fn overloaded_bulk_write_backs_off_longer() {
     let mut harness = send_bulk_put(0);
-    harness.reject(harness.call.current_attempt_id, OVERLOADED).unwrap();
+    harness.reject(harness.call.history.current_id, OVERLOADED).unwrap();
     harness.wait();
     assert!(harness.elapsed() >= MAX_UPLOAD_BACKOFF / 2);
 }

@@ -54,18 +54,6 @@ pub(crate) enum LatencyClass {
 impl LatencyClass {
     const ALL: [LatencyClass; 4] = [Self::Write, Self::LocalRead, Self::QuorumRead, Self::Scan];
 
-    /// Returns `None` for operations that are never hedged, because they block, describe one node or do unbounded work.
-    pub fn of(op: &str, consistency: Option<&str>) -> Option<LatencyClass> {
-        match op {
-            "put" | "put_with_ttl" | "delete" | "compare_and_swap" | "allocate_id" | "txn" | "lease_grant"
-            | "lease_keep_alive" | "lease_time_to_live" => Some(Self::Write),
-            "get" if consistency != Some("linearizable") => Some(Self::LocalRead),
-            "get" | "members" | "lease_confirm" => Some(Self::QuorumRead),
-            "range" | "read_txn" => Some(Self::Scan),
-            _ => None,
-        }
-    }
-
     fn min_delay(self) -> Duration {
         match self {
             Self::Scan => SCAN_DELAY_MIN,

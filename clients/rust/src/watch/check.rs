@@ -108,7 +108,7 @@ pub(super) fn send_check(
     let body = encode("range", &header, &arguments);
     let message = Message::new(header.id, body, ExpectedResponses::One, notifier);
     // A closed connection counts as no response.
-    dispatcher.connection(endpoint).send(message);
+    dispatcher.pool.connection(endpoint).send(message);
     header.id
 }
 
@@ -158,7 +158,7 @@ impl NodeCheck {
         let header = Header::new(id, milliseconds(MAX_HEARTBEAT_INTERVAL), None);
         let body = encode("watch_heartbeat", &header, &[]);
         let message = Message::new(id, body, ExpectedResponses::Stream, inbox.sender());
-        self.dispatcher.connection(&self.endpoint).send(message);
+        self.dispatcher.pool.connection(&self.endpoint).send(message);
 
         loop {
             let response = match inbox.receive().await {
@@ -259,8 +259,9 @@ impl NodeCheck {
         *hedge_count += 1;
 
         if let Some(index) = endpoint_index {
-            if self.dispatcher.connection(&self.endpoint).is_dead() {
+            if self.dispatcher.pool.connection(&self.endpoint).is_dead() {
                 self.dispatcher
+                    .pool
                     .retire_connections(&names[index], index, check_started_at);
             }
             send_check(&self.dispatcher, &names[index], None, inbox.sender());

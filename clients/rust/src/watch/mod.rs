@@ -572,7 +572,7 @@ impl WatchTask {
     /// Runs the watch on one node until it fails or lags there.
     async fn run_on_node(&mut self, endpoint: &Arc<str>, arrival: Option<FasterNode>) -> DisconnectReason {
         let mut inbox = Inbox::new();
-        let connection = self.dispatcher.connection_for_watch(endpoint);
+        let connection = self.dispatcher.pool.connection_for_watch(endpoint);
         let (check_state, faster_node) = check::subscribe(&self.dispatcher, endpoint, arrival);
         let mut node_watch = NodeWatch {
             _watch_slot: connection.count_watch(),
@@ -717,7 +717,7 @@ impl WatchTask {
             return;
         }
         // A proxy that has stopped delivering this connection has probably stopped delivering the others too.
-        self.dispatcher.suspect_connections(requested_at);
+        self.dispatcher.pool.suspect_connections(requested_at);
     }
 
     fn next_progress_request_at(&self, node_watch: &NodeWatch, requested_at: Instant) -> Instant {

@@ -84,8 +84,8 @@ impl FakeNode {
 
     /// Completes the handshake that replaces an overdue connection, and returns the old connection.
     pub async fn accept_replacement(&mut self, dispatcher: &Dispatcher) -> Option<(Writer, Reader)> {
-        let connection = dispatcher.connection(&self.endpoint.as_str().into());
-        dispatcher.replace_mute_connections(Instant::now());
+        let connection = dispatcher.pool.connection(&self.endpoint.as_str().into());
+        dispatcher.pool.replace_mute_connections(Instant::now());
         let replacement = with_timeout(accept(&self.listener)).await;
         while !connection.is_mute(Instant::now()) {
             tokio::task::yield_now().await;
@@ -454,7 +454,7 @@ impl FakeNode {
             }
             let body = encode("end", &Header::default(), &[]);
             let message = Message::new(0, body, ExpectedResponses::One, inbox.sender());
-            dispatcher.connection(&self.endpoint.as_str().into()).send(message);
+            dispatcher.pool.connection(&self.endpoint.as_str().into()).send(message);
             loop {
                 match with_timeout(self.next()).await {
                     request if request.op == "end" => break,
@@ -675,7 +675,7 @@ async fn check_on_a_dead_connection_is_hedged_on_a_new_connection() {
     let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
     other_node.drain(&dispatcher).await;
     let _watches = start_watches(&dispatcher, &mut node, 1).await;
-    let old_connection = dispatcher.connection(&other_node.endpoint.as_str().into());
+    let old_connection = dispatcher.pool.connection(&other_node.endpoint.as_str().into());
     crate::wire::zmtp::tests::drop_packets(&node.connection.as_ref().unwrap().0);
     other_node.connection = Some(with_timeout(accept(&other_node.listener)).await);
     assert!(old_connection.is_connected());
