@@ -174,7 +174,7 @@ class Call:
         self.cluster_id = cluster_id
         """The cluster that the request is for, or 0 if it is not known yet."""
         self.is_movable = True
-        """Set by the caller: whether the budget covers the other unfinished writes."""
+        """Set by the multiplexer: whether the budget covers the other unfinished writes, which a retry takes along."""
         if traits.has_side_effects:
             self._request_kind = WRITES
         elif consistency == wire.LINEARIZABLE:
@@ -202,7 +202,7 @@ class Call:
         self._current_request_id = 0
         """Request ID of the current attempt, which may not have been sent yet. 0 while the call waits to start one."""
         self._cost_bytes = 0
-        """What a duplicate costs."""
+        """What a duplicate costs the retry budget: the encoded size plus an overhead. 0 before the first attempt."""
         self._link: Link | None = None
         """The link of the last attempt that was sent."""
         self._min_link_active_at = -math.inf
@@ -235,7 +235,8 @@ class Call:
         self.first_sent_at: float | None = None
         """When the first attempt was sent, or None if no attempt was."""
         self.unanswered_since: float | None = None
-        """When the call started, if two attempts and two seconds have passed without any response."""
+        """When the call started, if two attempts and two seconds have passed without any response. If the call then
+        fails, the caller has a reason to replace its links."""
 
     def close(self) -> int:
         """Release the call's serial, and return the number of freed write permits."""
@@ -274,7 +275,10 @@ class Call:
 
     @property
     def has_unanswered_attempt(self) -> bool:
-        """Whether, besides the attempt that completed the call, another attempt may have taken effect."""
+        """Whether, besides the attempt that completed the call, another attempt may have taken effect.
+
+        Unlike `is_unanswered`, this is about a call that has succeeded, and counts unsettled attempts, not timeouts.
+        """
         return len(self._history.unsettled_ids) > 1
 
     def is_stuck_write(self, now: float) -> bool:
@@ -322,6 +326,7 @@ class Call:
         if self.cluster_id:
             self._check_cluster_id(self.cluster_id)
         if self._current_request_id:
+            # An error or a lost connection would have ended the attempt, so this is a retry after a timeout.
             self._fail_over(now)
         if history.sent_at_by_id and self._is_too_old_to_retry(now):
             raise self._build_final_error()
@@ -435,6 +440,7 @@ class Call:
         has_node_failed = self._build_policy().find_replacement(index, now) is not None
         if has_node_failed:
             return
+        # Movable writes stay only at the node that an idle client would choose anyway.
         if not is_movable or index == endpoints.select_initial_index(is_write=True, is_idle=True, now=now):
             self._endpoint_index = index
             self._initial_endpoint_index = index
@@ -752,6 +758,7 @@ class Call:
 
         match policy.decide_after_error(error):
             case ErrorDecision.FAIL:
+                # The node's own error may be Uncertain too: StaleSerial is a subclass.
                 raise error
             case ErrorDecision.FAIL_UNCERTAIN:
                 raise uncertain_member_change_error(error)
@@ -789,7 +796,10 @@ class Call:
         raise errors.ClusterIdMismatch(message)
 
     def _build_final_error(self) -> errors.DanubeRaftError:
-        """Return the error of a call that can make no further attempt."""
+        """Return the error of a call that can make no further attempt.
+
+        `_check_cluster_id` and `_retry_or_fail` also raise Uncertain, without coming here.
+        """
         op = self._encoder.op
         timeout_ms = round(self._time_limits.deadline - self._time_limits.started_at)
         if not self._history.has_started:

@@ -56,7 +56,11 @@ UNKNOWN_FAILURE = HandshakeFailure()
 
 
 class Keyring:
-    """The access keys of one client, as located by `load_keys`. Thread-safe."""
+    """The access keys of one client, as located by `load_keys`.
+
+    Thread-safe without a lock, because each update is a single assignment. After a race, a connection may try a key
+    that was already rejected.
+    """
 
     def __init__(self, key: str | None = None, key_file: str | Path | None = None) -> None:
         self._load_keys_args = key, key_file
@@ -90,9 +94,13 @@ class Keyring:
     def diagnose_handshake(
         self, endpoint: str, address: str, key: CurveKey | None, zap_status: int
     ) -> HandshakeFailure:
-        """Return why the handshake with this key failed.
+        """Return why the handshake with this key failed. If the key is the cause, select the endpoint's next key.
 
-        If the node's `zap_status` is 0, this method connects to the literal `address` and may block briefly.
+        `address` is the resolved form of `endpoint`. `zap_status` is 0 if the node has sent no status. This method
+        then connects to `address` and may block briefly.
+
+        Not every failed handshake is diagnosed. `aio/channel.py` skips a link on which no call waits, and `link.py`
+        skips its probes.
         """
         port_state = PortState.UNKNOWN if zap_status else diagnose_client_port(address, key)
         if port_state in _PORT_FAILURES:

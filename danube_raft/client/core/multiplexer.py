@@ -6,7 +6,11 @@ about retries and deadlines, and `write_order.py` keeps a write from overtaking 
 
 The owner opens the links and waits for them: the asynchronous store in its event loop (`aio/channel.py`), the
 synchronous store with a poller (`sync/channel.py`). The owner calls `flush` and `receive` before `expire`, so that a
-pause of the process is not mistaken for an unresponsive node.
+pause of the process is not mistaken for an unresponsive node. A thread that has a channel to itself runs a single call
+without a multiplexer (`Channel.run`), so the rules of this file do not apply to that call.
+
+An endpoint has up to two links. The first is named after the endpoint. The second, the *bypass*, has the prefix
+`BYPASS_LINK_PREFIX`, and carries only canaries and some lease renewals. `Link.endpoint` is such a link name.
 
 Every event ends in `_advance_call`, which asks the call what to do next. Between events, a call is in one state:
 
@@ -261,6 +265,8 @@ class Multiplexer:
             min_active_at = self._min_link_active_at
 
         call = pending.call
+        # Other renewals stay on the first link, where their timeouts reveal a dead connection to the calls that wait
+        # for a lock. An unanswered renewal can then replace the bypass, and still get a late reply on the first link.
         needs_bypass = call.is_renewal and (call.is_unanswered or self._has_backlog())
         if needs_bypass and self._try_prepare_bypass(pending, attempt.endpoint, min_active_at, now):
             link_name = BYPASS_LINK_PREFIX + attempt.endpoint
@@ -278,7 +284,8 @@ class Multiplexer:
     def _try_prepare_bypass(self, pending: PendingCall, endpoint: str, min_active_at: float, now: float) -> bool:
         """Prepare the second connection to an endpoint for a renewal. Returns False if it must use the first.
 
-        Without DNS or a free descriptor, only the existing connections work.
+        Without DNS or a free descriptor, only the existing connections work. If the second connection fails only after
+        this method has returned, `_on_unreachable` records that in `failed_links` for the next attempt.
         """
         link_name = BYPASS_LINK_PREFIX + endpoint
         if link_name in pending.failed_links:
@@ -286,6 +293,7 @@ class Multiplexer:
             pending.failed_links = tuple(name for name in pending.failed_links if name != link_name)
             return False
 
+        # Whatever has swallowed the earlier attempts may also have killed a bypass that has been idle.
         bypass_active_at = now - TIMEOUT_MS if pending.call.is_unanswered else min_active_at
         try:
             self._prepare_link(link_name, bypass_active_at, now)
@@ -325,7 +333,7 @@ class Multiplexer:
     # ---------------------------------------------------------------- sending
 
     def has_unsent(self, endpoint: str) -> bool:
-        """Whether `flush` has something to send on a link."""
+        """Whether `flush` has something to send on the link with this name."""
         has_requests = endpoint in self.queues and bool(self.queues[endpoint])
         return has_requests or endpoint in self._unsent_canary_by_link
 
@@ -451,7 +459,10 @@ class Multiplexer:
     # ---------------------------------------------------------------- lost connections
 
     def park(self, endpoint: str) -> list[PendingCall]:
-        """Suspend the calls at an endpoint whose connection was refused or lost. Pass them to `resume`."""
+        """Suspend the calls on a link whose connection was refused or lost. Pass them to `resume`.
+
+        `endpoint` is a link name, so the calls on the node's other link continue.
+        """
         self._write_order.sent_number_by_endpoint.pop(endpoint, None)
         parked_calls = [
             pending for pending in self.pending_calls.values() if pending.endpoint == endpoint and not pending.is_parked

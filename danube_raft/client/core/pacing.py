@@ -23,6 +23,9 @@ ANNOUNCEMENT_LIFETIME_MS = 60_000
 """An announcement outlasts a failover, because the other clients move too."""
 TURN_DELAY_MIN_MS = 200
 MAX_TURN_DELAY_MS = 2_000
+"""Bounds of the delay between turns, before the grace is added and jitter takes off up to half."""
+TURN_DELAY_GROWTH_FRACTION = 0.5
+"""The delay grows by this fraction of the time that the outage has lasted."""
 LAST_TURN_MS = 450
 """The time from a last turn to the deadline, which covers the connect timeouts of two endpoints."""
 TURN_POLL_INTERVAL_MS = 200
@@ -111,5 +114,6 @@ class Pacing:
             # The slack outlasts the outage, because the whole fleet returns at its end.
             self._slack_expires_at = now + ANNOUNCEMENT_LIFETIME_MS
         outage_ms = now - outage_started_at
-        delay_ms = min(MAX_TURN_DELAY_MS, TURN_DELAY_MIN_MS + outage_ms / 2) + self.grace_ms(now)
+        growth_ms = TURN_DELAY_GROWTH_FRACTION * outage_ms
+        delay_ms = min(MAX_TURN_DELAY_MS, TURN_DELAY_MIN_MS + growth_ms) + self.grace_ms(now)
         self.outage = Outage(outage_started_at, previous_turn_at=now, turn_delay_ms=delay_ms * rng.uniform(0.5, 1.0))
