@@ -30,8 +30,10 @@ class LostFiles(Collaborator):
         self._state = state
         self._lost_file = ""
         self._rejoin_at = NEVER
+        """When the node discards its copy. Housekeeping polls this deadline, which has no timer of its own."""
 
     def _on_file_check(self, message: FileCheck, now: int) -> None:
+        """Handle the log-writer's periodic check. It repeats a loss, but `set_fault` returns True only once."""
         state = self._state
         core = self._state.require_core()
         if message.lost_file and state.condition.set_fault(LOST_FILE, message.lost_file, is_active=True):
@@ -40,7 +42,8 @@ class LostFiles(Collaborator):
             core.become_passive(now)
             self._schedule_rejoin(core, now)
         if state.is_kv_state_loaded:
-            # These bypass `kv_outbox` to precede a chain hash, with which a snapshot job starts to write.
+            # A snapshot job starts to write when it receives its chain hash (`local.Chain`). These messages bypass
+            # `kv_outbox` to arrive before that hash, so that the kv-server abandons the job if a file is lost.
             if message.lost_file:
                 state.outbox.append((KV, state.faults))
             state.outbox.append((KV, message))
@@ -49,6 +52,10 @@ class LostFiles(Collaborator):
         self._schedule_rejoin(core, now)
 
     def _schedule_rejoin(self, core: Core, now: int) -> None:
+        """Restart the wait, at the loss and at every later change of the role, term or leader.
+
+        One leader has to last for the whole delay. Without a leader, the node keeps its copy indefinitely.
+        """
         delay_ms = 2 * (FILE_CHECK_INTERVAL_MS + self._state.config.election_max_ms)
         self._rejoin_at = now + delay_ms if self._lost_file and core.leader_id else NEVER
 

@@ -11,6 +11,9 @@ that is longer. A rival *outranks* the leader in two cases:
       ╲       ╱        A serves A instead of L, and does not.
           B
 
+A rival that lags (`Observation.lagging_ids`) is a last resort. It outranks the leader only if it commits faster, and
+no rival that has caught up outranks the leader.
+
 Doubt favors the leader. A rival's links count with the worst response time that either end has seen, and each disk has
 the same latency for both. A faulty follower therefore affects only its own links and disk, whatever it reports, and
 equally slow nodes keep their leader.
@@ -138,10 +141,13 @@ class LeaderRanking:
         return max(reported_ms, quorum_ms, own_disk_ms)
 
     def _find_better_rivals(self, rival_ids: list[int], lagging_ids: Collection[int]) -> list[int]:
+        """The rivals that outrank the leader. Without any, it neither transfers nor steps down for a frozen disk."""
         caught_up_ids = [rival_id for rival_id in rival_ids if rival_id not in lagging_ids]
         better_ids = [each for each in caught_up_ids if self.commits_faster(each) or self.serves_more_voters(each)]
         if better_ids:
             return better_ids
+
+        # Only lagging rivals can pass this test, because the others have just failed it.
         # A sick leader may have made its followers lag. A lagging voter starts an election, which another voter wins.
         return [rival_id for rival_id in rival_ids if self.commits_faster(rival_id)]
 
@@ -164,7 +170,8 @@ class LeaderRanking:
         if not gained_ids and not lost_ids:
             return False
         if rival_id in gained_ids or rival_id in lost_ids:
-            # A rival that would gain itself is too hard to reach. The transfer would block the writes, and then fail.
+            # A rival is among the voters that it serves. If it would gain itself, it is too hard for the leader to
+            # reach. The transfer would block the writes, and then fail.
             return False
 
         # A stray voter must not outweigh a voter of a healthy quorum, to which the promise applies.

@@ -60,7 +60,11 @@ class Succession(Collaborator):
         self._on_planned_transfer = on_planned_transfer
         self._leadership: _Leadership | None = None
         self._operator_chosen_term = 0
-        """The last term for which an operator has chosen this node as the leader."""
+        """The last term for which an operator has chosen this node as the leader.
+
+        In that term, its distance from a quorum does not count against it (`Observation.accepted_distance_ms`).
+        An operator who names the current leader starts no transfer, and so does not change this value.
+        """
         self._next_low_space_transfer_at = 0
         self._next_ranking_at = 0
 
@@ -89,6 +93,7 @@ class Succession(Collaborator):
         if core.leadership.transfer_target:
             return
 
+        # This node still leads and no transfer is in progress, so a recent transfer has timed out.
         # A transfer fails if its target needs anything from a frozen disk. A starved leader's disk may be frozen too.
         has_transfer_failed = core.leadership.recent_transfer_cause in (peer.STALLED_DISK, peer.SLOW_CPU)
         if has_transfer_failed and core.disk.is_frozen(now):
@@ -107,6 +112,7 @@ class Succession(Collaborator):
         """Start a transfer to a voter that has disk space, and return whether it has started."""
         if now < self._next_low_space_transfer_at:
             return False
+        # Without a target, the core chooses among the voters that have reported free space.
         rejection = core.transfer_leadership(target_id=0, now=now)
         if rejection is not None:
             return False

@@ -34,7 +34,7 @@ from danube_raft.raft.core import Core
 from danube_raft.wire import peer
 
 MAX_DEFERRED_MESSAGES = 64
-"""Per node ID. Older deferred messages are dropped, and their senders retry them."""
+"""Per node ID. Older deferred messages are dropped without being counted, and their senders retry them."""
 INQUIRY_TTL_MS = 6_000
 """How long the queries continue after the last sign of an unknown boot. It exceeds the query intervals of discovery."""
 
@@ -87,7 +87,8 @@ class PeerBoots(Collaborator):
     def admit_boot(self, core: Core, incoming: FromPeer, now: int) -> bool:
         """Whether the sender's boot is admitted. If not, the message is deferred or rejected.
 
-        The caller has authenticated the message.
+        The caller has authenticated the message. A deferred message is processed again if its boot responds. It enters
+        `state.counters` only once it is rejected, because the metrics export those counters as kinds of `refused`.
         """
         header = incoming.header
         node_id = incoming.header.sender
@@ -127,6 +128,7 @@ class PeerBoots(Collaborator):
             return True
 
         inquiry = self._inquire(header, now)
+        # The last query has had no time for a response yet.
         unresponsive_ms = (inquiry.query_count - 1) * config.heartbeat_ms
         is_unresponsive = unresponsive_ms >= config.election_min_ms + config.election_max_ms
         member = self._nodes.remote_configuration.configuration.member(node_id)
