@@ -5,7 +5,7 @@ lost connection or an Uncertain error settles nothing, because the node may stil
 
     If the cluster has applied the request or may still apply it, an attempt is unsettled.
 
-`may_be_applied` therefore separates the two outcomes of a failed request, Uncertain and Rejected, and depends on no
+`may_be_applied` therefore separates the two outcomes of a failed write, Uncertain and Rejected, and depends on no
 other part of the call. To keep the invariant, record everything that is sent, and settle only on a rejection.
 """
 

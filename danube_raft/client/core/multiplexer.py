@@ -12,11 +12,12 @@ without a multiplexer (`Channel.run`), so the rules of this file do not apply to
 An endpoint has up to two links. The first is named after the endpoint. The second, the *bypass*, has the prefix
 `BYPASS_LINK_PREFIX`, and carries only canaries and some lease renewals. `Link.endpoint` is such a link name.
 
-Every event ends in `_advance_call`, which asks the call what to do next. Between events, a call is in one state:
+After a timer, an error or a lost connection, `_advance_call` asks the call what to do next. Between events, a call is
+in one state:
 
     queued     its attempt is in `queues`, until `flush` sends it or its connect deadline passes
     waiting    for a reply or for the end of a backoff, until its timer is due; a hedge may be in `queues`
-    parked     its connection was lost, and it has no timer until `resume` reports why
+    parked     its connection was lost, and its timer is ignored until `resume` reports why
 """
 
 from __future__ import annotations

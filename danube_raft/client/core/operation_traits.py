@@ -1,7 +1,8 @@
 """What differs between operations, as far as the lifecycle of a request (`call.py`) is concerned.
 
-The parts of a call test these traits, and never the name of an operation. An operation that needs special treatment
-gets a row in `_SPECIAL_TRAITS`. Whether it is a write follows from its declaration (`wire/operations.py`).
+The parts of a call test these traits instead of the name of an operation. An operation that needs special treatment
+gets a row in `_SPECIAL_TRAITS`. Whether it is a write follows from its declaration (`wire/operations.py`). Only
+`hedging.has_omitted_records` needs the name, because it parses the result.
 """
 
 from __future__ import annotations

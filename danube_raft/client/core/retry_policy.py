@@ -3,9 +3,9 @@
 The policy only reads: the call's history and time limits, and what the client knows about its nodes. It returns a named
 decision, which `Call` carries out.
 
-- Slowness alone must not multiply the load. After a timeout, a request is retried for free only if its connection is
-  dead (`tcp_state.py`) or mute (`link.py`), or if its node has failed (`silence.py`). Otherwise the retry budget must
-  cover the retry (`retry_budget.py`), or the request stays.
+- Slowness alone must not multiply the load. After a timeout, a request is retried for free if its connection is dead
+  (`tcp_state.py`) or mute (`link.py`), if its node has failed (`silence.py`), or if it renews a lease. Any other
+  duplicate needs the retry budget (`retry_budget.py`), or the request stays.
 - A write with an unsettled attempt never fails as Rejected, unless the rejection applies to every attempt. It is
   retried until the deadline, and then fails as Uncertain.
 """
@@ -60,7 +60,7 @@ class TimeoutDecision(Enum):
     KEEP_WAITING = auto()
     """Send nothing, and decide again at `RetryPolicy.recheck_at`."""
     RECONNECT = auto()
-    """Retry at the next endpoint, on a connection that has been active since the attempt was sent."""
+    """Like FAIL_OVER, but on a connection that has been active since the attempt was sent."""
     FAIL_OVER = auto()
     """Retry at another endpoint, at no cost to the retry budget."""
     RETRY_FROM_BUDGET = auto()

@@ -83,6 +83,7 @@ class ConsensusState:
         self.identity = boot.identity
         self.wall_clock_ms = wall_clock_ms
         self.counters = counters
+        """The metrics export most of these as rejected messages. Any other figure belongs in a `report`."""
 
         self.core: Core | None = None
         """None until the log-writer has reported the recovered log."""

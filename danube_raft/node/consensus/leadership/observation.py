@@ -1,7 +1,8 @@
 """Step 1 of `succession.py`: what a leader measures about its links, its followers and itself.
 
-This is the only step that updates measurements. It returns an `Observation`, which is a plain value, and the later
-steps judge only that value. Comparisons between the leader and its rivals belong in `leader_ranking.py`.
+This is the only step that updates measurements. It returns an `Observation`, which is a plain value, and whether the
+leader leaves follows from such values alone. Comparisons between the leader and its rivals belong in
+`leader_ranking.py`.
 """
 
 from __future__ import annotations
