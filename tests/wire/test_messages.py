@@ -209,3 +209,8 @@ def test_boot_nonce_follows_all_fields_of_any_version(message):
     assert peer.pack(header, message) == pack((*fields, None, 99))
     for later_fields in ((), ("a later field", 5)):
         assert peer.unpack(pack((*fields, *later_fields, None, 99))) == (header, message)
+
+
+def test_local_frame_without_messages_is_valid():
+    """An idle edge sends it as a keep-alive."""
+    assert local.unpack(local.pack(3, [], 7)) == (3, [], 7)

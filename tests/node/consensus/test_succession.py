@@ -343,6 +343,16 @@ def test_stalled_leader_steps_down_if_no_follower_has_matched_its_log():
     assert run_ignoring_transfers(peers, 3_000) == "follower"
 
 
+def test_stalled_leader_steps_down_if_only_a_lagging_rival_replies():
+    peers = lead(lagging_ids=(3,))
+    peers.node.receive(KV, local.Propose(1, b"batch"))
+    assert peers.run(3_000) is None
+    peers.node.is_disk_stalled = True
+    peers.node.receive(KV, local.Propose(2, b"batch"))
+    peers.round_trip_ms = {3: 0}
+    assert run_ignoring_transfers(peers, 15_000) != "leader"
+
+
 @pytest.mark.parametrize(("is_disk_stalled", "role"), [(False, "leader"), (True, "follower")])
 def test_starved_leader_steps_down_after_a_failed_transfer_only_if_its_disk_is_frozen(is_disk_stalled, role):
     peers = lead()
