@@ -24,6 +24,7 @@ const TRIMMED_CHARACTERS: [char; 6] = [' ', '\t', '\r', '\n', '\'', '"'];
 pub(crate) struct UserKey {
     /// The public key of the client ports.
     pub server_key: [u8; KEY_BYTES],
+    /// Identifies the key's owner. A cluster key rotation changes only `server_key`.
     pub secret: [u8; KEY_BYTES],
 }
 
@@ -147,6 +148,7 @@ fn describe_other_owner(path: &Path) -> Option<String> {
     use std::os::unix::fs::MetadataExt as _;
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let user_ids = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
+    // The line lists the real user ID first, and then the effective one.
     let user: u32 = user_ids.split_whitespace().nth(1)?.parse().ok()?;
     describe_owner_remedy(path, std::fs::metadata(path).ok()?.uid(), user)
 }
@@ -180,6 +182,7 @@ fn read_key_file(path: &Path) -> Result<LoadedKeys> {
     {
         use std::os::unix::fs::PermissionsExt as _;
         let mode = std::fs::metadata(path).map_err(read_error)?.permissions().mode();
+        // Group access is allowed, because secrets mounted into a container are owned by root and a group.
         if mode & 0o007 != 0 {
             let remedy = describe_other_owner(path).unwrap_or_else(|| format!("run: chmod 600 {display_path}"));
             return Err(Error::invalid(format!(

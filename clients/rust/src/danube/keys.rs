@@ -27,6 +27,7 @@ pub(super) fn parse_assignment(key: &str) -> Option<(&str, &str)> {
 }
 
 /// Whether the prefix is `/cluster/brokers/BROKER`, which that broker watches to load and drop its topics.
+/// The broker ID is not validated, so any longer prefix matches too.
 pub(super) fn is_broker_prefix(prefix: &str) -> bool {
     prefix
         .strip_prefix(BROKERS_PREFIX)
@@ -47,6 +48,7 @@ pub(super) fn read_json(mirror: &Mirror, key: &str) -> Result<Value> {
 }
 
 /// Whether the marker makes the topic's old broker unload the topic instead of deleting it.
+/// A topic's marker is its record under `UNASSIGNED_PREFIX`.
 pub(super) fn is_unload_marker(marker: Option<&Record>) -> bool {
     let marker = marker.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
     marker.is_some_and(|marker| marker["reason"] == "unload")

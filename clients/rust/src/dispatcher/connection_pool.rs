@@ -2,7 +2,8 @@
 //!
 //! A connection is opened on first use, and leaves the pool when it is closed, may be dead or is mute (see
 //! `connection`). Leaving the pool does not close it, because its requests and watches may still get responses. A write
-//! on the next connection could overtake the writes on the old one, so the pool reports the change to the write order.
+//! on the next connection could overtake the writes on the old one, so the pool resets the endpoint's write order when
+//! it retires or replaces a main connection.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};

@@ -402,19 +402,19 @@ async fn keep_renewing(shared: &SharedLease) {
     let mut confirmations = FuturesUnordered::new();
     loop {
         tokio::select! {
-                    Some(()) = renewals.next() => {}
-                    // A failed confirmation proves nothing.
-                    Some(_) = confirmations.next() => {}
-                    () = sleep_until(next_renewal_at) => {
-                        let is_renewal_missing = lock_mutex(&shared.renewal).started_at < started_at;
-        if is_renewal_missing {
-                            confirmations.push(shared.confirm());
-                        }
-                        started_at = uptime();
-                        next_renewal_at = deadline_after(interval);
-                        renewals.push(renew_with_retries(shared, next_renewal_at));
-                    }
+            Some(()) = renewals.next() => {}
+            // A failed confirmation proves nothing.
+            Some(_) = confirmations.next() => {}
+            () = sleep_until(next_renewal_at) => {
+                let is_renewal_missing = lock_mutex(&shared.renewal).started_at < started_at;
+                if is_renewal_missing {
+                    confirmations.push(shared.confirm());
                 }
+                started_at = uptime();
+                next_renewal_at = deadline_after(interval);
+                renewals.push(renew_with_retries(shared, next_renewal_at));
+            }
+        }
     }
 }
 
