@@ -79,8 +79,10 @@ class Job:
         self._stopped_pids: set[int] = set()
         """The processes that were stopped beyond the forwarding of a signal to a running command."""
         self._signaled_processes: set[psutil.Process] = set()
+        self._processes_at_signal: set[psutil.Process] = set()
+        """The processes that ran when the latest signal arrived, except the launcher."""
         self._bypassed_processes: set[psutil.Process] = set()
-        """The processes that ran when the latest signal arrived, and to which it was not sent."""
+        """Those of them that have not received the signal."""
         self._signal_bypassed_at = math.inf
         self._daemon_sessions: set[int] = set()
         self._poll_time = mmap(-1, POLL_TIME.size)
@@ -144,12 +146,18 @@ class Job:
         is_group_signal = self._detect_group_signal(signal_number)
         self._retain_processes()
 
+        processes = set()
         bypassed_processes = set()
         for pid in self._list_processes():
+            if pid == self._launcher_pid:
+                continue
             with suppress(OSError, psutil.Error):
+                process = psutil.Process(pid)
+                processes.add(process)
                 has_received_signal = is_group_signal and os.getpgid(pid) == os.getpgrp()
-                if not has_received_signal and pid != self._launcher_pid:
-                    bypassed_processes.add(psutil.Process(pid))
+                if not has_received_signal:
+                    bypassed_processes.add(process)
+        self._processes_at_signal = processes
         self._bypassed_processes = bypassed_processes
 
         is_target = partial(self._should_forward, signal_number, is_group_signal=is_group_signal)
@@ -159,7 +167,15 @@ class Job:
         """Call this after a command's start. A signal that has arrived by then may have preceded the command."""
         if self.stop_signal:
             self._retain_processes()
-            self._send_signal(self.stop_signal, lambda pid: psutil.Process(pid) not in self._signaled_processes)
+            self._send_signal(self.stop_signal, self._may_have_missed_signal)
+
+    def _may_have_missed_signal(self, pid: int) -> bool:
+        process = psutil.Process(pid)
+        if process in self._signaled_processes:
+            return False
+        has_signal_preceded_command = not self._processes_at_signal
+        # Otherwise, a newer process may be the cleanup that the signal has caused.
+        return has_signal_preceded_command or process in self._processes_at_signal
 
     def read_exit_code(self, timeout_s: float = 0) -> int | None:
         """Return the command's exit code as `Popen` would, or None. It arrives on `guard_socket`."""

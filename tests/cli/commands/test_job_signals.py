@@ -20,7 +20,7 @@ import pytest
 from danube_raft import MetadataStore
 from danube_raft_cli.commands.job import STOP_GRACE_S
 from danube_raft_cli.commands.job_tree import STOP_SIGNALS, has_signal
-from tests.support.nodes.real_node import is_running, until
+from tests.support.nodes.real_node import is_running, run_command, until
 
 pytestmark = pytest.mark.slow
 TIMEOUT_S = 20
@@ -219,3 +219,31 @@ def test_bypassed_workers_get_the_signal_late_if_they_outlive_the_command(run_li
         assert lines.pop("supervised SIGHUP") <= 2
         assert lines == {f"{name} SIGHUP": 1 for name in job.processes if name != "supervised"}
         assert run_live("lock", str(tmp_path), "--who").code == 0
+
+
+EARLY_SIGNAL_PROGRAM = """
+import os, signal, sys
+from danube_raft_cli.commands.job import Job, blocking_stop_signals
+
+reader, writer = os.pipe()
+os.set_inheritable(writer, True)
+cleanup = f"bash -c 'echo >&{writer}; read line; echo finished'; exit"
+script = f'trap "{cleanup}" TERM; echo >&{writer}; while :; do sleep 0.05; done'
+stdin_reader, stdin_writer = os.pipe()
+os.dup2(stdin_reader, 0)
+with blocking_stop_signals() as signal_mask:
+    job = Job(["bash", "-c", script], os.environ, signal_mask)
+with job:
+    os.read(reader, 1)
+    job.forward_signal(signal.SIGTERM)
+    os.read(reader, 1)
+    job.forward_early_signal()
+    os.write(stdin_writer, b"go\\n")
+    job.read_exit_code(20)
+"""
+
+
+def test_early_signal_spares_the_cleanup_that_it_has_caused():
+    """On a busy machine, the command may react to the signal before its owner has finished starting it."""
+    completed = run_command(sys.executable, "-c", EARLY_SIGNAL_PROGRAM)
+    assert completed.stdout == "finished\n", completed.stderr
