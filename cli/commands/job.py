@@ -327,9 +327,12 @@ class Job:
             # The owner has adopted the job.
             children = psutil.Process().children()
             roots = [child.pid for child in children if child.pid not in self._older_children and _is_running(child)]
+        pids = dict.fromkeys(find_job(roots, self._daemon_sessions))
+
+        # These come last, because they are in no order. A shell whose child is signaled first may skip its trap.
         known_processes = [*self._signaled_processes, *self._bypassed_processes]
-        roots += [process.pid for process in known_processes if _is_running(process)]
-        return find_job(roots, self._daemon_sessions)
+        other_roots = [process.pid for process in known_processes if process.pid not in pids and _is_running(process)]
+        return list(pids | dict.fromkeys(find_job(other_roots, self._daemon_sessions)))
 
 
 @contextmanager

@@ -247,3 +247,26 @@ def test_early_signal_spares_the_cleanup_that_it_has_caused():
     """On a busy machine, the command may react to the signal before its owner has finished starting it."""
     completed = run_command(sys.executable, "-c", EARLY_SIGNAL_PROGRAM)
     assert completed.stdout == "finished\n", completed.stderr
+
+
+ORDER_PROGRAM = """
+import os, signal, psutil
+from danube_raft_cli.commands.job import Job, blocking_stop_signals
+
+reader, writer = os.pipe()
+os.set_inheritable(writer, True)
+script = f'trap "" USR1; nest() {{ if (($1)); then (nest $(($1 - 1))) & wait; else echo >&{writer}; sleep 60; fi; }}'
+with blocking_stop_signals() as signal_mask:
+    job = Job(["bash", "-c", f"{script}; nest 8"], os.environ, signal_mask)
+with job:
+    os.read(reader, 1)
+    job.forward_signal(signal.SIGUSR1)
+    pids = job._list_processes()
+    print([psutil.Process(pid).ppid() for pid in pids[1:]] == pids[:-1], len(pids) > 8)
+"""
+
+
+def test_parents_precede_their_children_after_a_signal_has_bypassed_them():
+    """A shell whose child is signaled first may exit before its own signal arrives, without running its trap."""
+    completed = run_command(sys.executable, "-c", ORDER_PROGRAM)
+    assert completed.stdout == "True True\n", completed.stderr
