@@ -76,6 +76,8 @@ def run_req(example_path, endpoints, key):
 
     def watch(prefix):
         watcher = connect()
+        # A new client may read an older revision at a follower, and would then get an event from before its watch.
+        watcher.call("get", prefix, consistency="linearizable")
         start_thread(report_events, watcher.watch(prefix, watcher.read(prefix)[1]))
 
     def renew(holder, lease):
