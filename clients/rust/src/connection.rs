@@ -263,8 +263,11 @@ impl Connection {
 
     /// Whether the connection is overdue, although its replacement has completed a handshake.
     pub fn is_mute(&self, now: Instant) -> bool {
+        if !self.is_overdue(now) {
+            return false;
+        }
         let replacement = lock_mutex(&self.progress.replacement);
-        self.is_overdue(now) && replacement.as_ref().is_some_and(Connection::is_connected)
+        replacement.as_ref().is_some_and(Connection::is_connected)
     }
 
     /// Returns the replacement of an overdue connection. Calls `open` if there is none, or if it has failed.

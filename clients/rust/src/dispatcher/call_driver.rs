@@ -41,8 +41,8 @@ pub(super) struct CallDriver<'a, 'call> {
     call: &'a mut Call<'call>,
     /// The machine's uptime when the call started.
     start_uptime: Duration,
-    /// The connection of the current attempt.
-    connection: Option<Connection>,
+    /// The endpoint and the connection of the current attempt.
+    connection: Option<(Arc<str>, Connection)>,
     /// The other connections that may deliver a late response. The handles keep them open.
     other_connections: Vec<Connection>,
     /// The lane of the current attempt.
@@ -116,7 +116,7 @@ impl<'a, 'call> CallDriver<'a, 'call> {
 
     /// Reports whether the connection of a late attempt still works.
     fn check_late_connection(&mut self, now: Instant) {
-        let Some(connection) = &self.connection else {
+        let Some((endpoint, connection)) = &self.connection else {
             return;
         };
         if !self.call.is_late(now) {
@@ -124,6 +124,7 @@ impl<'a, 'call> CallDriver<'a, 'call> {
         }
         self.call.is_connection_dead = connection.is_mute(now) || connection.is_dead();
         if connection.is_overdue(now) {
+            self.dispatcher.pool.prepare_replacement(endpoint, connection, now);
             self.dispatcher.pool.replace_mute_connections(now);
         }
     }
@@ -139,11 +140,13 @@ impl<'a, 'call> CallDriver<'a, 'call> {
 
         self.lane = self.select_attempt_lane(&attempt.endpoint);
         self.failed_bypasses.remove(&attempt.endpoint);
-        let connection = pool.select_connection(&attempt.endpoint, self.lane);
+        let endpoint = attempt.endpoint.clone();
+        let connection = pool.select_connection(&endpoint, self.lane);
+        pool.prepare_replacement(&endpoint, &connection, now);
         self.queued_attempt = Some(self.enqueue(attempt, &connection));
 
         self.other_connections.retain(Connection::is_connected);
-        if let Some(previous_connection) = self.connection.replace(connection) {
+        if let Some((_, previous_connection)) = self.connection.replace((endpoint, connection)) {
             self.other_connections.push(previous_connection);
         }
         Ok(())

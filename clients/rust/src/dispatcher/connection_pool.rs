@@ -130,22 +130,27 @@ impl ConnectionPool {
         }
     }
 
-    /// Opens a replacement for each overdue connection, and stops using the mute ones. They stay open for their
-    /// requests and watches.
+    /// Opens a replacement if a connection that a request depends on is overdue.
+    ///
+    /// Other overdue connections get none, or a client that has left a frozen node would keep connecting to it.
+    pub fn prepare_replacement(&self, endpoint: &Arc<str>, connection: &Connection, now: Instant) {
+        if connection.is_overdue(now) {
+            self.ensure_replacement(endpoint, connection, now);
+        }
+    }
+
+    /// Stops using the mute connections. They stay open for their requests and watches.
     ///
     /// Must not be called between the admission of a write and its first attempt, which would then overtake the writes
     /// on the old connection.
     pub fn replace_mute_connections(&self, now: Instant) {
         for (endpoint, connections) in lock_mutex(&self.connections).iter_mut() {
             for (lane, connection) in connections {
-                if !connection.is_overdue(now) || connection.is_closed() {
-                    continue;
-                }
-                let replacement = self.ensure_replacement(endpoint, connection, now);
-                if !replacement.is_connected() {
+                if !connection.is_mute(now) {
                     continue;
                 }
 
+                let replacement = self.ensure_replacement(endpoint, connection, now);
                 // Otherwise a retry would retire it too, because it is older than the attempt that has timed out.
                 replacement.mark_alive(now);
                 *connection = replacement;
@@ -157,7 +162,7 @@ impl ConnectionPool {
         }
     }
 
-    /// Makes the connections overdue that have delivered nothing since a time, and opens their replacements.
+    /// Makes the connections overdue that have delivered nothing since a time.
     pub fn suspect_connections(&self, alive_since: Instant) {
         let now = Instant::now();
         for (_, connection) in lock_mutex(&self.connections).values().flatten() {
@@ -165,7 +170,6 @@ impl ConnectionPool {
                 connection.mark_overdue(now);
             }
         }
-        self.replace_mute_connections(now);
     }
 
     pub(super) fn is_connected(&self, endpoint: &str) -> bool {

@@ -435,6 +435,23 @@ async fn frozen_node_keeps_its_connection() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn overdue_connection_gets_no_replacement_while_it_is_unused() {
+    let _clock_guard = hold_clock();
+    let (dispatcher, mut node) = start_node(WAIT_LIMIT).await;
+    ignore_put(&dispatcher, &mut node, Duration::from_millis(100)).await;
+    advance(Duration::from_secs(3)).await;
+    dispatcher.pool.replace_mute_connections(Instant::now());
+
+    let connection = dispatcher.pool.connection(&node.endpoint.as_str().into());
+    let mut needs_replacement = false;
+    connection.ensure_replacement(Instant::now(), || {
+        needs_replacement = true;
+        dispatcher.pool.connection(&"127.0.0.1:1".into())
+    });
+    assert!(needs_replacement);
+}
+
+#[tokio::test(start_paused = true)]
 async fn write_with_a_long_timeout_leaves_a_mute_connection() {
     let _clock_guard = hold_clock();
     let (dispatcher, mut node) = start_node(MAX_REQUEST_TIMEOUT).await;

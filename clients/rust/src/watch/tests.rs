@@ -84,8 +84,11 @@ impl FakeNode {
 
     /// Completes the handshake that replaces an overdue connection, and returns the old connection.
     pub async fn accept_replacement(&mut self, dispatcher: &Dispatcher) -> Option<(Writer, Reader)> {
-        let connection = dispatcher.pool.connection(&self.endpoint.as_str().into());
-        dispatcher.pool.replace_mute_connections(Instant::now());
+        let endpoint = self.endpoint.as_str().into();
+        let connection = dispatcher.pool.connection(&endpoint);
+        dispatcher
+            .pool
+            .prepare_replacement(&endpoint, &connection, Instant::now());
         let replacement = with_timeout(accept(&self.listener)).await;
         while !connection.is_mute(Instant::now()) {
             tokio::task::yield_now().await;
