@@ -45,6 +45,18 @@ TOLERANCES = {
     "client_wakeups": Tolerance(1.1, 0.5),
 }
 """Wake-ups vary most, because a thread that was preempted finds its next message without waiting."""
+ACCEPTED_LOSSES = {
+    # The example is a text to learn from, with one step per function. It still makes half as many calls as in 0.8.0.
+    ("0.9.0", "put", "req", "client_calls"): Tolerance(1, 21),
+    ("0.9.0", "get", "req", "client_calls"): Tolerance(1, 21),
+    ("0.9.0", "event", "req", "client_calls"): Tolerance(1, 21),
+    # Each of its two idle watches sends 30 requests per minute instead of 2.
+    ("0.9.0", "idle client, per s", "req", "client_calls"): Tolerance(1, 85),
+    ("0.9.0", "idle client, per s", "req", "messages"): Tolerance(1, 2.2),
+    ("0.9.0", "idle client, per s", "req", "client_wakeups"): Tolerance(1, 6.5),
+    ("0.9.0", "idle cluster, per s", "all", "messages"): Tolerance(1.05, 2 * IDLE_CLIENTS),
+}
+"""By release, case, client and figure."""
 
 Counts = dict[str, float]
 """By the keys of `NAMES`."""
@@ -161,7 +173,14 @@ def _list_figures(case: str, client: str, counts: Counts) -> list[Figure]:
 
 def measure_costs(versions: Sequence[Release], directory: Path, clients: Sequence[str] = CLIENTS) -> list[list[Figure]]:
     """Count the costs of each version. Raises BuildError, or AssertionError if the measurement fails."""
-    return [_measure_version(version, directory / str(index), clients) for index, version in enumerate(versions)]
+    results = [_measure_version(version, directory / str(index), clients) for index, version in enumerate(versions)]
+    return [[_accept_losses(figure, versions[0]) for figure in figures] for figures in results]
+
+
+def _accept_losses(figure: Figure, release: Release) -> Figure:
+    key = next(key for key, name in NAMES.items() if name == figure.name)
+    tolerance = ACCEPTED_LOSSES.get((release.version, figure.case, figure.client, key), figure.tolerance)
+    return figure._replace(tolerance=tolerance)
 
 
 def _measure_version(release: Release, directory: Path, clients: Sequence[str]) -> list[Figure]:

@@ -57,11 +57,8 @@ LEADER_KILLED = "leader-killed"
 LEADER_KILLED_REQUESTS_PER_S = 15
 """The time to the next write is only as precise as the interval between two puts."""
 LEADER_KILLED_FIGURES = {"write_gap_s": ("next write s", Tolerance(1.1, 0.2))}
-ACCEPTED_LOSSES = {
-    (version, "leader-frozen", REQ, "put_to_event_s"): Tolerance(1, DURATION_S) for version in ("0.7.0", "0.8.0")
-}
-"""By release, case, client and figure. Since 0.9.0, a REQ watch needs a whole poll to notice a frozen node, which saves
-most of its idle requests."""
+ACCEPTED_LOSSES = {("0.9.0", LEADER_KILLED, REQ, "put_to_event_s"): Tolerance(1.1, 1.5)}
+"""By release, case, client and figure. A REQ watch notices a killed node within a second, and in 0.9.0 at once."""
 SILENT_WATCHES = {("forgotten", GO)}
 """By default, etcd's Go client sends nothing on a watch's connection, so no server can tell it that this is dead."""
 

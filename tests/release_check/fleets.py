@@ -26,6 +26,8 @@ JUDGED_FIGURES = {
     "dials": ("connections", Tolerance(1.25, SIZE)),
 }
 """All are those of the last phase."""
+ACCEPTED_LOSSES = {("0.9.0", REQ, "recovery s"): Tolerance(1.1, 1.5)}
+"""By release, client and figure. A REQ watch notices a killed node within a second, and in 0.9.0 at once."""
 
 
 def measure_fleet(release: Release, name: str) -> Round:
@@ -34,7 +36,14 @@ def measure_fleet(release: Release, name: str) -> Round:
     loads = [prepare_load(case.client, version) for version in versions]
     with ThreadPoolExecutor() as threads:
         old, new = threads.map(_measure_version, [case] * len(versions), versions, loads)
+    old = [_accept_losses(figure, release) for figure in old]
+    new = [_accept_losses(figure, release) for figure in new]
     return Round(name, old, new, has_violation=any(figure.value for figure in new if figure.name == "lost leases"))
+
+
+def _accept_losses(figure: Figure, release: Release) -> Figure:
+    tolerance = ACCEPTED_LOSSES.get((release.version, figure.client, figure.name), figure.tolerance)
+    return figure._replace(tolerance=tolerance)
 
 
 def _measure_version(case: Case, version: Release, load: ShardProgram) -> list[Figure]:
