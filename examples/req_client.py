@@ -1,34 +1,98 @@
-"""A danube-raft client on one ZeroMQ REQ socket, with failover, exactly-once writes and watches.
+"""A danube-raft client on ZeroMQ REQ sockets, with failover, exactly-once writes and watches.
 
-Copy it into your program, or port it: it needs only pyzmq and msgpack. docs/build/req.md shows how a broker uses it.
-As a program, `python req_client.py 127.0.0.1:7750 /topics/` prints the changes under a prefix, without authentication.
+Copy it into your program, or port it: it needs only pyzmq and msgpack. docs/build/req.md shows how a broker uses it,
+and states the rules that a port must follow. As a program, it prints the changes under a prefix, in a cluster without
+authentication:
+
+    python req_client.py 127.0.0.1:7750,127.0.0.1:7751,127.0.0.1:7752 /topics/
+
+A *call* is one operation, such as a put. It consists of *attempts*, each of which sends the request to one node and
+waits for a limited time. If an attempt fails, the call pauses briefly and tries the next node.
+
+    Client      runs calls, reads and watches
+    _Session    the client ID, serial and revision, which make retries and reads correct
+    _Retries    the timeouts and pauses of one call
+    _Nodes      the sockets
 """
+
+from __future__ import annotations
 
 import os
 import random
-import struct
+import secrets
 import sys
+import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
-from itertools import chain
-from socket import AF_INET, IPPROTO_TCP, SOCK_STREAM, fromfd
-from typing import Any
+from contextlib import closing, suppress
+from socket import AF_INET, AF_INET6, gaierror, getaddrinfo
+from typing import Any, NamedTuple
+from weakref import WeakSet
 
 import msgpack
 import zmq
 
 PROTOCOL_VERSION = 1
-ATTEMPT_MS, LARGE_ATTEMPT_MS, PROBE_MS = 1_000, 10_000, 500  # from 1 KiB, a duplicate would prolong an overload
-RESPONSE_MS = 25  # a node times out this much earlier than the client, which can then tell its timeout from silence
-POLL_MS, SHORT_POLL_MS = 30_000, 2_000  # a watch needs a whole poll to notice a frozen node
-CURRENT = False, False, True, True, False, True  # the default options of a poll, and then `current`
-EMPTY_READ = [PROTOCOL_VERSION, "range", 1, None, "linearizable", *[None] * 4, "", *[None] * 3, *[False] * 3, "", ""]
-RETRY_S = 30.0  # must stay below 3 minutes, after which nodes may no longer recognize a write as a duplicate
-PUT, DELETE = 0, 1
-INVALID_ARGUMENT, FINAL_STATUSES = 2, range(2, 11)  # these rejections also apply to all earlier attempts
-NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN, SILENT, FIRST_FATAL = 12, 13, 14, 100, 149, 150  # no node sends SILENT
-TCP_INFO, BYTE_COUNTS = 11, struct.Struct("120x2Q")  # in Linux, the fields tcpi_bytes_acked and tcpi_bytes_received
+
+# The kinds of events.
+PUT = 0
+DELETE = 1
+
+# The statuses of a response. docs/reference/protocol.md lists all of them.
+OK = 0
+INVALID_ARGUMENT = 2
+NO_LEADER = 12
+OVERLOADED = 13
+TIMEOUT = 14
+UNCERTAIN = 100
+"""From this status on, the attempt may have been applied."""
+DISCONNECTED = 148
+"""No node sends this status. It stands for an attempt whose connection has failed."""
+SILENT = 149
+"""No node sends this status either. It stands for an attempt that has had no response in time."""
+FIRST_FATAL = 150
+"""From this status on, the node cannot serve, but another node may."""
+RETRYABLE_STATUSES = (NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN, DISCONNECTED, SILENT)
+FINAL_STATUSES = range(2, 11)
+"""These rejections depend only on the request, so they also hold for its earlier attempts."""
+
+RETRY_S = 30.0
+"""For how long a call retries. It must stay below 3 minutes, after which the nodes may not recognize a duplicate."""
+ATTEMPT_MS = 1_000
+"""The first timeout of a small request, and so the delay that a frozen node causes."""
+TIMEOUT_GROWTH = 3
+"""Silence may also mean a slow cluster or a narrow link, where only a longer timeout helps."""
+UPLOAD_BYTES_PER_MS = 50
+MAX_ALLOWANCE_MS = 10_000
+"""A large request has an *allowance* for its upload, which is limited so that there is time to try a second node."""
+RESPONSE_MS = 25
+"""The client waits this much longer than the node, so that it can tell the node's timeout from silence."""
+WAIT_FACTOR = 1.1
+"""A busy node may end a long wait a little late."""
+
+MIN_BACKOFF_S = 0.01
+MAX_BACKOFF_S = 0.75
+BUSY_PAUSE_BYTES_PER_S = 300_000
+MAX_BUSY_PAUSE_S = 1.5
+"""A large request pauses longer after a busy node has rejected it, because its retry is another upload."""
+
+POLL_MS = 2_000
+"""How long a watch waits at a node of a small cluster. A frozen node delays its events by about a second more."""
+MAX_POLL_MS = 30_000
+POLL_RETRY_FACTOR = 2
+"""A poll is no write, so it may be retried for longer than RETRY_S."""
+SPREADS_PER_RETRY_TIME = 3
+"""A watch may pause for up to its spread before each round of the nodes, so it gets the time for a few rounds."""
+
+FIRST_CHECK_MS = 50
+CHECK_INTERVAL_MS = 1_000
+"""While it waits, the client checks at these intervals whether ZeroMQ has given up the connection."""
+UNREACHABLE_MS = 3_000
+"""TCP gives up a connection whose host has not acknowledged anything for this long."""
+MAX_SOCKETS = 4_096
+"""ZeroMQ's default of 1,023 is too low for a process with hundreds of clients."""
+
+_POLLOUT = int(zmq.POLLOUT)
 
 
 class Rejected(Exception):
@@ -43,158 +107,438 @@ class Uncertain(Exception):
     """The request has no result. If it is a write, it may have been applied, or may still be applied."""
 
 
+class _Response(NamedTuple):
+    """The outcome of one attempt."""
+
+    status: int
+    result: Sequence[Any]
+    """The result fields of the operation. After an error, the first field is a message."""
+    cluster_id: int = 0
+    revision: int = 0
+
+
 class Client:
-    """Sends one request at a time, so give each thread its own client. A forked process can keep using it."""
+    """Sends one request at a time, so give each thread its own client. A forked process can keep using it.
+
+    `endpoints` are the client addresses of the nodes. With authentication enabled, `curve` is the output of
+    `danube-raft key show --zmq --output json`.
+    """
 
     def __init__(self, endpoints: Sequence[str], curve: Mapping[str, str] | None = None) -> None:
-        """`endpoints` are client addresses. `curve` is the output of `danube-raft key show --zmq --output json`."""
-        self._pid = self._serial = self._response_id = self._spread_ms = 0
-        self._endpoints, self._curve, self._pack = list(endpoints), curve or {}, msgpack.Packer().pack
-        self._seen: list[int] | None = None  # the cluster ID and the highest revision: no response has an older state
-        self._is_node_old = False  # whether the node of this connection has rejected `current`
-        self._connect()
+        self._nodes = _Nodes(endpoints, curve)
+        self._session = _Session()
+        self._pid = os.getpid()
+        self._call_lock = threading.RLock()
+        """Held during a call. It is reentrant, because a signal handler may make a last call before it exits."""
+        self._spread_ms = 0
+        """Over how much time the node wants its watches to reconnect. It grows with the number of its clients."""
 
     def close(self) -> None:
-        """Close the socket."""
-        if getattr(self, "_pid", 0) == os.getpid() and not self._monitor.closed:
-            with suppress(zmq.ContextTerminated):
-                self._socket.disable_monitor()
-            self._monitor.close()
-            self._socket.close()
+        """Close the sockets. A call that is in progress, and any later call, raises ZMQError."""
+        self._nodes.close()
 
-    __del__ = close  # an event for a monitor that was closed first would block all sockets of the process
+    def __del__(self) -> None:
+        if hasattr(self, "_nodes"):  # the constructor may have failed
+            self.close()
 
     def call(self, op: str, *args: object, wait_ms: int = 0, consistency: str | None = None) -> Sequence[Any]:
-        """Return an operation's result fields, or raise Rejected or Uncertain. `wait_ms` extends each timeout."""
-        if self._pid != os.getpid() or self._response_id != self._serial:  # an exception may have abandoned a request
-            self._connect()
-        self._serial += 1  # every attempt has the same client ID and serial, so the cluster applies a write once
-        body, size_kib = [self._client_id, self._serial, self._serial, *args], len(self._pack(args)) // 1_024
-        first_ms, probe_after_ms = (LARGE_ATTEMPT_MS, wait_ms + PROBE_MS) if size_kib else (ATTEMPT_MS, 0)
-        sent_at, spread_s = time.monotonic(), self._spread_ms / 1_000 if op == "watch_poll" else 0
-        attempt_ms, extra_ms, first_endpoint = first_ms, round(1.1 * (wait_ms + 1_000 * spread_s)), self._endpoints[0]
-        deadline, backoff_s, seen, may_be_applied = sent_at + RETRY_S + 3 * spread_s, 0.01, self._seen, False
-        while True:
-            timeout_ms = extra_ms + round(min(attempt_ms, ATTEMPT_MS + 1_000 * (deadline - sent_at)))
-            header = [PROTOCOL_VERSION, op, self._serial, timeout_ms - RESPONSE_MS, consistency, seen]
-            status, result = self._attempt(self._pack(header + body), timeout_ms, probe_after_ms)
-            if status == 0:
-                return result
-            may_be_applied |= status >= UNCERTAIN
-            seen = seen if may_be_applied else self._seen  # the same revision identifies later attempts as duplicates
-            if can_retry := status in (NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN, SILENT) or status >= FIRST_FATAL:
-                upload_s = min(size_kib / 300, 1.5) if status in (OVERLOADED, TIMEOUT) else 0
-                pause_s = spread_s if self._endpoints[0] == first_endpoint else 0  # once per round of the endpoints
-                time.sleep(random.random() * max(backoff_s, upload_s, pause_s))
-                backoff_s = min(2 * backoff_s, 0.75)
-                attempt_ms = 3 * attempt_ms if status == SILENT else first_ms + RESPONSE_MS
-                self._endpoints.append(self._endpoints.pop(0))
-                self._connect()
-            # The deadline is checked last, because the process may have been paused during the sleep.
-            if not can_retry or (sent_at := time.monotonic()) > deadline:
-                if may_be_applied and status not in FINAL_STATUSES:
-                    raise Uncertain(f"{op}: {result[0]}")
-                raise Rejected(status, result[0])
+        """Run an operation, and return its result fields. Raises Rejected or Uncertain.
+
+        `wait_ms` extends each timeout, for an operation that makes the node wait.
+        """
+        if self._pid != os.getpid():
+            self._leave_parent_process()
+        if not self._call_lock.acquire(blocking=False):
+            raise RuntimeError("this Client is in use by another thread: give each thread its own Client")
+        try:
+            return self._retry_until_done(op, args, wait_ms, consistency)
+        finally:
+            self._call_lock.release()
 
     def read(self, prefix: str) -> tuple[dict[str, bytes], int]:
         """Return the values under a prefix, and the revision from which `watch` continues."""
         records, token, revision, *_ = self.call("range", prefix)
+        # The token makes the node read the next page at the revision of the first.
         while token is not None:
             page, token, revision, *_ = self.call("range", prefix, None, token)
             records += page
-        return {key: value for key, value, *_ in records}, revision
+
+        values = {key: value for key, value, *_ in records}
+        return values, revision
 
     def watch(self, prefix: str, revision: int) -> Iterator[tuple[int, str, bytes | None]]:
         """Yield (PUT or DELETE, key, value) for each change after `revision`, without gaps or duplicates."""
         while True:
+            # Each poll returns the revision after which the next continues, on whichever node.
             events, revision = self._poll(prefix, revision)
-            yield from [(kind, key, value) for kind, (key, value, *_), *_ in events]
+            for kind, record, *_ in events:
+                key, value, *_ = record
+                yield kind, key, value
 
-    def _poll(self, prefix: str, revision: int) -> tuple[list[Any], int]:
-        poll, wait_ms = ("watch_poll", prefix, revision), POLL_MS if self._spread_ms else 0  # first get the spread
-        if not self._is_node_old:
-            try:
-                events, revision, _, self._spread_ms, *_ = self.call(*poll, wait_ms, *CURRENT, wait_ms=wait_ms)
-            except (Rejected, Uncertain) as error:  # the node is older than 0.9.0, or the wait has used up the retries
-                self._is_node_old = isinstance(error, Rejected) and error.status == INVALID_ARGUMENT
-            else:
-                return events, revision
-        events, revision, *_ = self.call(*poll, SHORT_POLL_MS, wait_ms=SHORT_POLL_MS)
-        if not events:  # this read fails over from a node that is partitioned or lags
+    def _leave_parent_process(self) -> None:
+        """Replace what a forked process has inherited."""
+        # With its parent's client ID, the writes of a child would be discarded as duplicates.
+        self._session.choose_client_id()
+        # Neither a socket nor its context survives a fork. pyzmq knows that: in a child, `close` only forgets a socket,
+        # and `Context.instance` returns a new context.
+        self._nodes.close()
+        self._nodes = _Nodes(self._nodes.endpoints, self._nodes.curve)
+        self._call_lock = threading.RLock()
+        self._pid = os.getpid()
+
+    def _retry_until_done(
+        self, op: str, args: Sequence[object], wait_ms: int, consistency: str | None
+    ) -> Sequence[Any]:
+        """Make attempts until one has a result, or until further attempts are pointless."""
+        session = self._session
+        # Every attempt has the same client ID and serial, so the cluster applies a write once. The third field,
+        # `low_water`, tells the nodes to forget the results of all earlier serials.
+        session.serial += 1
+        serial = session.serial
+        body = [session.client_id, serial, serial, *args]
+
+        retries = self._plan_retries(op, len(msgpack.packb(args)), wait_ms)
+        may_be_applied = False
+        while True:
+            # Once an attempt may have been applied, the later ones repeat its revision. That identifies them as
+            # duplicates even if they arrive after the nodes have forgotten this client.
+            if not may_be_applied:
+                min_revision = session.min_revision
+            header = [PROTOCOL_VERSION, op, serial, retries.timeout_ms, consistency, min_revision]
+            response = self._nodes.attempt(serial, msgpack.packb(header + body), retries.timeout_ms + RESPONSE_MS)
+
+            session.observe(response)
+            if response.status == OK:
+                self._nodes.close_other_sockets()
+                return response.result
+
+            if response.status >= UNCERTAIN:
+                may_be_applied = True
+            if not self._prepare_retry(response.status, retries):
+                raise _build_error(op, response, may_be_applied)
+
+    def _plan_retries(self, op: str, size_bytes: int, wait_ms: int) -> _Retries:
+        if op != "watch_poll":
+            return _Retries(RETRY_S, size_bytes, wait_ms, spread_ms=0)
+        retry_s = POLL_RETRY_FACTOR * RETRY_S + SPREADS_PER_RETRY_TIME * self._spread_ms / 1_000
+        return _Retries(retry_s, size_bytes, wait_ms, self._spread_ms)
+
+    def _prepare_retry(self, status: int, retries: _Retries) -> bool:
+        """Pause and move to the next node. Returns False if the call must fail instead."""
+        if status not in RETRYABLE_STATUSES and status < FIRST_FATAL:
+            return False
+        retries.adapt_timeout(status, self._nodes.endpoints[0])
+        retries.pause(status, len(self._nodes.endpoints))
+        self._nodes.move_to_next()
+        # The time is checked last, because the process may have been suspended for minutes during the pause.
+        return retries.start_next()
+
+    def _poll(self, prefix: str, revision: int) -> tuple[Sequence[Any], int]:
+        """Wait for the events after a revision. Returns them, if there are any, and the revision to continue from."""
+        if self._nodes.is_current_node_old:
+            return self._poll_old_node(prefix, revision)
+
+        # The more clients a node has, the less often each of them polls.
+        wait_ms = min(POLL_MS + self._spread_ms, MAX_POLL_MS)
+        options = (
+            False,  # prev: an event does not include the previous record
+            False,  # keys_only: an event includes the value
+            True,  # puts: report them
+            True,  # deletes: report them
+            False,  # latest: report every change, and not only the last of each key
+            True,  # current: a node that lags or has lost its leader fails the poll, instead of reporting no events
+        )
+        try:
+            result = self.call("watch_poll", prefix, revision, wait_ms, *options, wait_ms=wait_ms)
+        except Rejected as error:
+            if error.status != INVALID_ARGUMENT:
+                raise
+            # A node before 0.9.0 rejects `current`. If another argument is invalid, the next poll raises again.
+            self._nodes.is_current_node_old = True
+            return self._poll_old_node(prefix, revision)
+
+        events, revision, _has_more, self._spread_ms, *_ = result
+        return events, revision
+
+    def _poll_old_node(self, prefix: str, revision: int) -> tuple[Sequence[Any], int]:
+        events, revision, *_ = self.call("watch_poll", prefix, revision, POLL_MS, wait_ms=POLL_MS)
+        if not events:
+            # A node that is partitioned or lags has no events either. This read of one key fails over from it.
             self.call("range", prefix, 1, consistency="linearizable")
         return events, revision
 
-    def _attempt(self, request: bytes, timeout_ms: int, probe_after_ms: int) -> tuple[int, Sequence[Any]]:
-        if self._monitor.get(zmq.EVENTS) != zmq.POLLOUT and self._await_response(0) != SILENT:  # the connection ended
-            self._connect()
-        unsent_count = probe_after_ms and self._read_byte_count()
-        with suppress(zmq.Again):  # after a failed handshake, a blocking send would never return
-            self._socket.send(request, zmq.DONTWAIT)
-        first_ms, waited_ms, count = 1 + (probe_after_ms or timeout_ms) // 2, 0, 0
-        while status := self._await_response(waited_ms or first_ms):  # a narrow link gets more time while bytes move
-            waited_ms, last_count, count = 2 * waited_ms or first_ms, count, self._read_byte_count()
-            is_stalled = waited_ms > first_ms and count - last_count < 2_048  # a handshake and a small request are less
-            is_lost = 0 < count == unsent_count  # no byte has arrived, as when a NAT has forgotten the connection
-            if status != SILENT or (is_stalled and (waited_ms > timeout_ms or self._can_retry_help(is_lost))):
-                message = f"no response from {self._endpoints[0]}; check the endpoints and the access key"
-                return status if waited_ms > timeout_ms else UNCERTAIN, [message]
-            waited_ms += PROBE_MS if is_stalled else 0
-        _, self._response_id, status, cluster_id, _, _, revision, *result = msgpack.unpackb(self._socket.recv())
-        if status in (0, TIMEOUT) and (self._seen is None or revision > self._seen[1]):
-            self._seen = [cluster_id, revision]
-        return status, result
 
-    def _can_retry_help(self, is_lost: bool) -> bool:
-        """Whether some node serves a small read on a new connection, while this client's node or connection fails."""
-        with ExitStack() as stack:
-            sockets = [stack.enter_context(self._create_socket(endpoint)) for endpoint in self._endpoints]
-            for socket, endpoint in zip(sockets, self._endpoints, strict=True):
-                socket.connect(f"tcp://{endpoint}")
-                with suppress(zmq.Again):
-                    socket.send(self._pack(EMPTY_READ), zmq.DONTWAIT)
-            has_response = self._socket.poll(PROBE_MS)
-            successes = [socket.poll(0) and msgpack.unpackb(socket.recv())[2] == 0 for socket in sockets]
-        return any(successes) and (is_lost or not successes[0]) and not has_response
+def _build_error(op: str, response: _Response, may_be_applied: bool) -> Exception:
+    """Return the error of a call whose last attempt had this response."""
+    message = response.result[0]
+    # Most rejections say nothing about an earlier attempt, which another node may still apply.
+    if may_be_applied and response.status not in FINAL_STATUSES:
+        return Uncertain(f"{op}: {message}")
+    return Rejected(response.status, message)
 
-    def _await_response(self, timeout_ms: int) -> int:
-        while (ready := zmq.zmq_poll(self._poll_items, timeout_ms)) and ready[0][0] is self._monitor:
-            event, self._fd = struct.unpack_from("=Hi", self._monitor.recv_multipart()[0])
-            if event != zmq.EVENT_CONNECTED:
-                return UNCERTAIN
-        return 0 if ready else SILENT
 
-    def _read_byte_count(self) -> int:
-        with suppress(OSError, struct.error), fromfd(self._fd, AF_INET, SOCK_STREAM) as connection:
-            return sum(BYTE_COUNTS.unpack(connection.getsockopt(IPPROTO_TCP, TCP_INFO, BYTE_COUNTS.size)))
-        return 0
+class _Session:
+    """What the requests of one client say about its earlier requests."""
 
-    def _create_socket(self, endpoint: str) -> zmq.Socket[bytes]:
-        zmq.Context.instance().max_sockets |= 4_095  # type: ignore[operator]  # a monitor takes two more sockets
-        socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.REQ)
-        socket.linger, socket.ipv6, socket.reconnect_ivl = 0, endpoint.startswith("["), 10**9  # no reconnect
-        socket.tcp_keepalive = socket.tcp_keepalive_idle = socket.tcp_keepalive_intvl = 1
-        socket.tcp_keepalive_cnt, socket.tcp_maxrt, socket.connect_timeout = 2, 3_000, 3_000
-        for name in ("CURVE_SERVERKEY", "CURVE_PUBLICKEY", "CURVE_SECRETKEY") if self._curve else ():
-            socket.set_string(getattr(zmq, name), self._curve[f"ZMQ_{name}"])
+    def __init__(self) -> None:
+        self.client_id = 0
+        self.serial = 0
+        """The number of the last call."""
+        self.min_revision: tuple[int, int] | None = None
+        """The cluster ID and the highest revision so far. No node responds from an older state, so after a failover
+        the client still reads its own writes."""
+        self.choose_client_id()
+
+    def choose_client_id(self) -> None:
+        # `secrets` ignores `random.seed`, which could give two programs the same ID.
+        self.client_id = 1 + secrets.randbelow(2**53 - 1)
+
+    def observe(self, response: _Response) -> None:
+        """Remember the revision of a response."""
+        # TIMEOUT may mean that the revision was too old for a write, whose retry then needs the newer revision.
+        if response.status not in (OK, TIMEOUT):
+            return
+        if self.min_revision is None or response.revision > self.min_revision[1]:
+            self.min_revision = (response.cluster_id, response.revision)
+
+
+class _Retries:
+    """The timeouts and pauses of one call. Correctness needs only the deadline; the rest is tuning."""
+
+    def __init__(self, retry_s: float, size_bytes: int, wait_ms: int, spread_ms: int) -> None:
+        self._deadline = time.monotonic() + retry_s
+        self._size_bytes = size_bytes
+        self._spread_ms = spread_ms
+        self._failure_count = 0
+        self._backoff_s = MIN_BACKOFF_S
+        self._silent_endpoints: set[str] = set()
+
+        self._first_attempt_ms = ATTEMPT_MS + min(size_bytes // UPLOAD_BYTES_PER_MS, MAX_ALLOWANCE_MS)
+        self._attempt_ms = self._first_attempt_ms
+        self._wait_ms = int(WAIT_FACTOR * (wait_ms + spread_ms))
+        """The part of each timeout that does not grow. In a fleet, a new connection may take as long as the spread."""
+        self.timeout_ms = self._wait_ms + self._attempt_ms
+        """The timeout of the current attempt."""
+
+    def pause(self, status: int, endpoint_count: int) -> None:
+        """Sleep after a failed attempt. The time is random, so that a node's clients do not all move at once."""
+        max_pause_s = self._backoff_s
+        if status in (OVERLOADED, TIMEOUT):
+            busy_pause_s = min(self._size_bytes / BUSY_PAUSE_BYTES_PER_S, MAX_BUSY_PAUSE_S)
+            max_pause_s = max(max_pause_s, busy_pause_s)
+        starts_round = self._failure_count % endpoint_count == 0
+        if starts_round:
+            # The handshakes of thousands of watches would otherwise delay the lease renewals, which are more urgent.
+            max_pause_s = max(max_pause_s, self._spread_ms / 1_000)
+        time.sleep(random.random() * max_pause_s)
+
+        self._failure_count += 1
+        self._backoff_s = min(2 * self._backoff_s, MAX_BACKOFF_S)
+
+    def adapt_timeout(self, status: int, endpoint: str) -> None:
+        """Choose how long the next attempt may take, after one at this endpoint has failed."""
+        if status == SILENT:
+            self._silent_endpoints.add(endpoint)
+            self._attempt_ms *= TIMEOUT_GROWTH
+        elif status == DISCONNECTED and len(self._silent_endpoints) > 1:
+            # Several silent nodes suggest a narrow link. A node that is down must not undo what the others need.
+            return
+        else:
+            # A frozen node that comes later in the round must not get a long timeout.
+            self._attempt_ms = self._first_attempt_ms
+
+    def start_next(self) -> bool:
+        """Set `timeout_ms` for the next attempt. Returns False if the time for retries is over."""
+        remaining_ms = int(1_000 * (self._deadline - time.monotonic()))
+        # The last attempt ends soon after the deadline.
+        self.timeout_ms = self._wait_ms + min(self._attempt_ms, remaining_ms + ATTEMPT_MS)
+        return remaining_ms >= 0
+
+
+class _Nodes:
+    """The sockets of one client, at most one for each node. The current node is the first of `endpoints`."""
+
+    def __init__(self, endpoints: Sequence[str], curve: Mapping[str, str] | None) -> None:
+        self.endpoints = list(endpoints)
+        self.is_current_node_old = False
+        """Whether it has rejected a poll as an older release does. A new connection resets this, because the node may
+        have been upgraded."""
+        self.curve = curve
+        self._idle_sockets: dict[str, zmq.Socket[bytes]] = {}
+        """By endpoint: the sockets that await no response. Only they can be reused."""
+        self._all_sockets: WeakSet[zmq.Socket[bytes]] = WeakSet()
+        self._is_closed = False
+
+        # The limit can change only until the process opens its first socket.
+        context: zmq.Context[zmq.Socket[bytes]] = zmq.Context.instance()
+        context.set(zmq.MAX_SOCKETS, max(MAX_SOCKETS, int(context.get(zmq.MAX_SOCKETS))))
+        # The handshake starts now, so that the first call need not wait for it.
+        with suppress(_NoResponse):
+            self._idle_sockets[self.endpoints[0]] = self._connect(self.endpoints[0])
+
+    def move_to_next(self) -> None:
+        self.endpoints.append(self.endpoints.pop(0))
+        self.is_current_node_old = False
+
+    def attempt(self, request_id: int, request: bytes, timeout_ms: int) -> _Response:
+        """Send a request to the current node, and return its response or the reason why there is none."""
+        endpoint = self.endpoints[0]
+        try:
+            return self._send_to(endpoint, request_id, request, timeout_ms)
+        except _NoResponse as failure:
+            return _Response(failure.status, [f"no response from {endpoint}; check the endpoints and the access key"])
+
+    def _send_to(self, endpoint: str, request_id: int, request: bytes, timeout_ms: int) -> _Response:
+        socket = self._take_socket(endpoint)
+        try:
+            response = _exchange(socket, request_id, request, timeout_ms)
+        except BaseException:
+            # After a timeout or a KeyboardInterrupt, the response may still arrive on this socket. A later request
+            # would take it for its own.
+            socket.close()
+            raise
+
+        # Even after an error, the socket is kept, because during an election a call tries each node several times.
+        self._idle_sockets[endpoint] = socket
+        return response
+
+    def close_other_sockets(self) -> None:
+        """Keep only the connection to the current node, because each connection costs its node memory."""
+        for endpoint in list(self._idle_sockets):
+            if endpoint != self.endpoints[0]:
+                self._idle_sockets.pop(endpoint).close()
+
+    def close(self) -> None:
+        self._is_closed = True
+        for socket in list(self._all_sockets):
+            socket.close()
+
+    def _take_socket(self, endpoint: str) -> zmq.Socket[bytes]:
+        """Return the idle socket of an endpoint, or else a new one."""
+        if self._is_closed:
+            raise zmq.ZMQError(zmq.ENOTSOCK, "the client is closed")
+        socket = self._idle_sockets.pop(endpoint, None)
+        if socket is None:
+            return self._connect(endpoint)
+        if _is_given_up(socket):
+            # The node has probably restarted. Nothing was sent, so this costs no attempt.
+            socket.close()
+            return self._connect(endpoint)
         return socket
 
-    def _connect(self) -> None:
-        self.close()
-        socket = self._create_socket(self._endpoints[0])
-        events = zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
-        self._socket, self._monitor = socket, socket.get_monitor_socket(events, f"inproc://{os.urandom(16).hex()}")
-        self._poll_items = [(socket, zmq.POLLIN), (self._monitor, zmq.POLLIN)]
-        self._fd, self._response_id, self._is_node_old = -1, 0, False
-        socket.connect(f"tcp://{self._endpoints[0]}")
-        if self._pid != os.getpid():  # with its parent's client ID, a child's writes would be discarded as duplicates
-            self._pid, self._client_id, self._serial = os.getpid(), random.SystemRandom().randrange(1, 2**53), 0
+    def _connect(self, endpoint: str) -> zmq.Socket[bytes]:
+        """Start to connect. The socket accepts a request at once, and sends it after the handshake."""
+        url = _resolve(endpoint)
+        socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.REQ)
+        self._all_sockets.add(socket)
+        # A request that was not sent in time must not be sent later, and must not delay the exit of the program.
+        socket.linger = 0
+        socket.ipv6 = endpoint.startswith("[")
+        _give_up_failed_connections(socket)
+        if self.curve:
+            socket.curve_serverkey = self.curve["ZMQ_CURVE_SERVERKEY"].encode()
+            socket.curve_publickey = self.curve["ZMQ_CURVE_PUBLICKEY"].encode()
+            socket.curve_secretkey = self.curve["ZMQ_CURVE_SECRETKEY"].encode()
+
+        socket.connect(url)
+        self.is_current_node_old = False
+        return socket
+
+
+class _NoResponse(Exception):
+    """`status` is SILENT or DISCONNECTED."""
+
+    def __init__(self, status: int) -> None:
+        self.status = status
+
+
+def _resolve(endpoint: str) -> str:
+    """Return the URL of HOST:PORT with a numeric address. Raises _NoResponse if the host is unknown.
+
+    ZeroMQ could look up a name itself. But it gives up a connection only if its URL has the address in the normal form.
+    """
+    host, _, port = endpoint.rpartition(":")
+    if not host or not port.isdecimal():
+        raise ValueError(f"the endpoint {endpoint!r} is not HOST:PORT")
+
+    if host.startswith("["):
+        return f"tcp://[{_look_up(host[1:-1], AF_INET6)}]:{port}"
+    return f"tcp://{_look_up(host, AF_INET)}:{port}"
+
+
+def _look_up(host: str, family: int) -> str:
+    try:
+        first_result, *_ = getaddrinfo(host, None, family)
+    except (gaierror, UnicodeError):
+        raise _NoResponse(DISCONNECTED) from None
+    *_, socket_address = first_result
+    return str(socket_address[0])
+
+
+def _exchange(socket: zmq.Socket[bytes], request_id: int, request: bytes, timeout_ms: int) -> _Response:
+    """Send a request and receive its response. Raises _NoResponse."""
+    try:
+        # A blocking send would never return if ZeroMQ has just given up the connection.
+        socket.send(request, zmq.DONTWAIT)
+        _await_response(socket, timeout_ms)
+        frame = socket.recv(zmq.DONTWAIT)
+    except zmq.Again:
+        raise _NoResponse(DISCONNECTED) from None
+
+    _version, response_id, status, cluster_id, _node_id, _term, revision, *result = msgpack.unpackb(frame)
+    # A node that cannot read the ID of a request rejects it with the ID 0.
+    is_unreadable = response_id == 0 and status != OK
+    if response_id != request_id and not is_unreadable:
+        raise _NoResponse(DISCONNECTED)
+    return _Response(status, result, cluster_id, revision)
+
+
+def _await_response(socket: zmq.Socket[bytes], timeout_ms: int) -> None:
+    """Return once a response has arrived. Raises _NoResponse."""
+    remaining_ms = timeout_ms
+    step_ms = FIRST_CHECK_MS
+    while not socket.poll(step_ms):
+        if _is_given_up(socket):
+            raise _NoResponse(DISCONNECTED)
+        remaining_ms -= step_ms
+        if remaining_ms <= 0:
+            raise _NoResponse(SILENT)
+        step_ms = min(remaining_ms, CHECK_INTERVAL_MS)
+
+
+def _give_up_failed_connections(socket: zmq.Socket[bytes]) -> None:
+    """Make ZeroMQ give up a connection that is refused, closed or broken, so that `_is_given_up` can tell.
+
+    This is optional. Without it, such an attempt ends at its timeout, as does one whose host cannot be reached at all.
+    """
+    # By default, ZeroMQ reconnects. All clients of a restarted node would then return at the same moment.
+    socket.reconnect_ivl = -1
+    with suppress(zmq.ZMQError):  # libzmq before 4.3.5 lacks this option
+        socket.set(zmq.RECONNECT_STOP, zmq.RECONNECT_STOP_CONN_REFUSED)
+    # By default, a REQ socket that awaits a response is never writable.
+    socket.req_relaxed = True
+
+    # A host that has lost power closes no connection, so TCP must test those that are open.
+    socket.tcp_keepalive = True
+    socket.tcp_keepalive_idle = 1
+    socket.tcp_keepalive_intvl = 1
+    socket.tcp_keepalive_cnt = 2
+    socket.tcp_maxrt = UNREACHABLE_MS
+
+
+def _is_given_up(socket: zmq.Socket[bytes]) -> bool:
+    """A socket is writable from `connect` until ZeroMQ gives up its connection."""
+    return not int(socket.get(zmq.EVENTS)) & _POLLOUT
 
 
 def main(endpoints: str, prefix: str) -> None:
     """Print the keys under a prefix, and then each change."""
     with closing(Client(endpoints.split(","))) as client, suppress(KeyboardInterrupt):
         values, revision = client.read(prefix)
-        for kind, key, value in chain([(PUT, *item) for item in values.items()], client.watch(prefix, revision)):
+        for key, current_value in values.items():
+            print("put", key, current_value, flush=True)
+
+        for kind, key, value in client.watch(prefix, revision):
             print("put" if kind == PUT else "delete", key, value, flush=True)
 
 

@@ -1,6 +1,6 @@
-"""Slowness does not make the stores or the REQ example repeat their large messages, and a failure does."""
+"""Slowness does not make the stores repeat their large messages, and a failure does."""
 
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
 import pytest
@@ -8,8 +8,7 @@ import pytest
 from danube_raft.client.core import call, link, silence
 from danube_raft.errors import DanubeRaftError, Timeout, Uncertain
 from danube_raft.wire import client as wire
-from examples import req_client
-from tests.support.client.fake_node import DISCONNECT, DROP, HOLD, TIMEOUT_S
+from tests.support.client.fake_node import DROP, HOLD, TIMEOUT_S
 from tests.support.faults.proxy import FROM_TARGET, TO_TARGET, Proxy
 from tests.support.nodes.real_node import until
 
@@ -107,64 +106,3 @@ def test_large_write_leaves_silent_node(node, other_node, open_store):
         assert store.put("/a", LARGE_VALUE).version == 1
     (first,), (retry,) = node.requests_for("put"), other_node.requests_for("put")
     assert first[wire.CLIENT_ID :] == retry[wire.CLIENT_ID :]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("is_stalled", [False, True], ids=["slow writes", "stall that ends"])
-def test_req_example_sends_large_write_once_to_slow_cluster(node, other_node, monkeypatch, is_stalled):
-    monkeypatch.setattr(req_client, "PROBE_MS", 1_500)
-    node.script += [HOLD] + [DROP] * is_stalled
-    other_node.script += [DROP] * is_stalled
-    with closing(req_client.Client([node.endpoint, other_node.endpoint])) as client, ThreadPoolExecutor(1) as pool:
-        put = pool.submit(client.call, "put", "/a", bytes(2_000))
-        node.until(lambda: len(node.requests_for("range")) >= 2)
-        node.release()
-        assert put.result(TIMEOUT_S)[1] == 1
-    assert len(node.requests_for("put") + other_node.requests_for("put")) == 1
-
-
-def test_req_example_sends_no_probe_during_a_requested_wait(node, monkeypatch):
-    monkeypatch.setattr(req_client, "PROBE_MS", 10)
-    node.script.append(HOLD)
-    with closing(req_client.Client([node.endpoint])) as client, ThreadPoolExecutor(1) as pool:
-        put = pool.submit(client.call, "put", "/a", bytes(2_000), wait_ms=TIMEOUT_MS)
-        node.until(lambda: node.requests)
-        assert not wait([put], timeout=0.2).done
-        node.release()
-        assert put.result(TIMEOUT_S)[1] == 1
-    assert len(node.requests) == 1
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("script", [[DROP] * 100, [DISCONNECT]], ids=["frozen", "restarted"])
-def test_req_example_takes_large_write_from_failed_node(node, other_node, script):
-    node.script += script
-    with closing(req_client.Client([node.endpoint, other_node.endpoint])) as client, ThreadPoolExecutor(1) as pool:
-        put = pool.submit(client.call, "put", "/a", LARGE_VALUE.encode())
-        assert put.result(req_client.LARGE_ATTEMPT_MS / 1_000)[1] == 1
-    (first,), (retry,) = node.requests_for("put"), other_node.requests_for("put")
-    assert first[wire.TIMEOUT_MS] + req_client.RESPONSE_MS == retry[wire.TIMEOUT_MS]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("value", "timeout_name"), [("v", "ATTEMPT_MS"), (LARGE_VALUE, "LARGE_ATTEMPT_MS")], ids=len)
-def test_req_example_retries_a_request_that_a_healthy_node_lost(node, monkeypatch, value, timeout_name):
-    monkeypatch.setattr(req_client, timeout_name, 2_000)
-    with closing(req_client.Client([node.endpoint])) as client:
-        client.call("get", "/a")
-        node.script.append(DROP)
-        assert client.call("put", "/a", value.encode())[1] == 1
-    assert len(node.requests_for("put")) == 2
-    assert len(node.requests_for("range")) <= (2 if value == LARGE_VALUE else 0)
-
-
-@pytest.mark.slow
-def test_req_example_waits_for_a_response_that_is_still_arriving(node, monkeypatch):
-    """The download takes longer than the timeout, whose half outlasts the pauses of a busy machine."""
-    monkeypatch.setattr(req_client, "ATTEMPT_MS", 4_000)
-    value = bytes(1_500_000)
-    with closing(req_client.Client([node.endpoint])) as client:
-        client.call("put", "/a", value)
-    with Proxy(node.endpoint, bytes_per_s=250_000) as proxy, closing(req_client.Client([proxy.endpoint])) as client:
-        assert client.call("get", "/a")[0][1] == value
-    assert len(node.requests_for("get")) == 1

@@ -11,11 +11,12 @@ from danube_raft.node.handler import CLIENTS, KV, ClientDisconnected, FromClient
 from danube_raft.wire import local
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_STATUS, STALE, pack_request
 from danube_raft.wire.status import CLIENT_CONNECTIONS
-from examples.req_client import CURRENT
 from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 from tests.support.stepped.stepped_node import SteppedNode
 from tests.support.suite.seeds import series
 
+CURRENT = False, False, True, True, False, True
+"""The default options of a poll, and then `current`."""
 POLL_MS = 30_000
 
 

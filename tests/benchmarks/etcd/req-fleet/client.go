@@ -15,15 +15,31 @@ import (
 )
 
 const (
-	attemptMs, responseMs, pollMs, shortPollMs, retryTime   = 1_000, 25, 30_000, 2_000, 30 * time.Second
-	noLeader, overloaded, timeout, uncertain, silent, fatal = 12, 13, 14, 100, 149, 150
-	invalidArgument                                         = 2
+	attemptMs       = 1_000
+	responseMs      = 25
+	pollMs          = 2_000
+	maxPollMs       = 30_000
+	firstCheckMs    = 50
+	checkIntervalMs = 1_000
+	retryTime       = 30 * time.Second
+)
+
+// The statuses.
+const (
+	invalidArgument = 2
+	noLeader        = 12
+	overloaded      = 13
+	timeout         = 14
+	uncertain       = 100
+	disconnected    = 148
+	silent          = 149
+	fatal           = 150
 )
 
 type client struct {
 	source               net.IP
 	endpoints            []string
-	socket               *socket
+	idleSockets          map[string]*socket
 	id, serial, spreadMs int64
 	seen                 []int64
 	isNodeOld            bool
@@ -34,14 +50,18 @@ type statusError int64
 func (status statusError) Error() string { return fmt.Sprint("status ", int64(status)) }
 
 func newClient(source net.IP, endpoints []string) *client {
-	c := &client{source: source, endpoints: endpoints, id: 1 + rand.Int64N(1<<53)}
-	c.socket = connect(source, endpoints[0])
-	return c
+	sockets := map[string]*socket{endpoints[0]: connect(source, endpoints[0])}
+	return &client{source: source, endpoints: endpoints, idleSockets: sockets, id: 1 + rand.Int64N(1<<53)}
 }
 
-func (c *client) reconnect() {
-	c.socket.close()
-	c.socket, c.isNodeOld = connect(c.source, c.endpoints[0]), false
+// closeSockets closes the idle sockets of all endpoints but one.
+func (c *client) closeSockets(keptEndpoint string) {
+	for endpoint, s := range c.idleSockets {
+		if endpoint != keptEndpoint {
+			s.close()
+			delete(c.idleSockets, endpoint)
+		}
+	}
 }
 
 // integer accepts both types that the decoder chooses by size.
@@ -54,35 +74,47 @@ func integer(value any) int64 {
 
 func (c *client) call(op string, waitMs int64, consistency any, arguments ...any) ([]any, error) {
 	c.serial++
-	limitMs, backoffMs, seen, mayBeApplied := int64(attemptMs), int64(10), c.seen, false
-	spreadMs, firstEndpoint := int64(0), c.endpoints[0]
+	spreadMs := int64(0)
+	deadline := time.Now().Add(retryTime)
 	if op == "watch_poll" {
 		spreadMs = c.spreadMs
+		deadline = deadline.Add(retryTime + milliseconds(3*spreadMs))
 	}
-	for deadline := time.Now().Add(retryTime + time.Duration(3*spreadMs)*time.Millisecond); ; {
-		timeoutMs := (11*(waitMs+spreadMs)+5)/10 + min(limitMs, attemptMs+time.Until(deadline).Milliseconds())
-		header := []any{1, op, c.serial, timeoutMs - responseMs, consistency, seen, c.id, c.serial, c.serial}
-		status, result := c.attempt(append(header, arguments...), time.Duration(timeoutMs)*time.Millisecond)
+
+	limitMs := int64(attemptMs)
+	backoffMs := int64(10)
+	seen := c.seen
+	mayBeApplied := false
+	silentEndpoints := map[string]bool{}
+	for failureCount := 0; ; failureCount++ {
+		timeoutMs := 11*(waitMs+spreadMs)/10 + min(limitMs, attemptMs+time.Until(deadline).Milliseconds())
+		header := []any{1, op, c.serial, timeoutMs, consistency, seen, c.id, c.serial, c.serial}
+		status, result := c.attempt(append(header, arguments...), timeoutMs+responseMs)
 		if status == 0 {
+			c.closeSockets(c.endpoints[0])
 			return result, nil
 		}
 		if mayBeApplied = mayBeApplied || status >= uncertain; !mayBeApplied {
 			seen = c.seen
 		}
-		canRetry := slices.Contains([]int64{noLeader, overloaded, timeout, uncertain, silent}, status) || status >= fatal
+
+		retryable := []int64{noLeader, overloaded, timeout, uncertain, disconnected, silent}
+		canRetry := slices.Contains(retryable, status) || status >= fatal
 		if canRetry {
 			pauseMs := backoffMs
-			if c.endpoints[0] == firstEndpoint {
+			if failureCount%len(c.endpoints) == 0 {
 				pauseMs = max(pauseMs, spreadMs)
 			}
-			time.Sleep(rand.N(time.Duration(pauseMs) * time.Millisecond))
-			if backoffMs = min(2*backoffMs, 750); status == silent {
+			time.Sleep(rand.N(milliseconds(pauseMs)))
+			backoffMs = min(2*backoffMs, 750)
+			if status == silent {
+				silentEndpoints[c.endpoints[0]] = true
 				limitMs *= 3
-			} else {
-				limitMs = attemptMs + responseMs
+			} else if status != disconnected || len(silentEndpoints) < 2 {
+				limitMs = attemptMs
 			}
 			c.endpoints = slices.Concat(c.endpoints[1:], c.endpoints[:1])
-			c.reconnect()
+			c.isNodeOld = false
 		}
 		if !canRetry || time.Now().After(deadline) {
 			return nil, fmt.Errorf("%s: %w %v", op, statusError(status), result)
@@ -90,31 +122,53 @@ func (c *client) call(op string, waitMs int64, consistency any, arguments ...any
 	}
 }
 
-func (c *client) attempt(request []any, limit time.Duration) (int64, []any) {
-	select {
-	case <-c.socket.ended:
-		c.reconnect()
-	default:
+func milliseconds(count int64) time.Duration { return time.Duration(count) * time.Millisecond }
+
+func (c *client) takeSocket(endpoint string) *socket {
+	if s := c.idleSockets[endpoint]; s != nil {
+		delete(c.idleSockets, endpoint)
+		if !s.hasEnded() {
+			return s
+		}
+		s.close()
 	}
+	c.isNodeOld = false
+	return connect(c.source, endpoint)
+}
+
+// attempt notices the end of a connection only at a check, as the example does.
+func (c *client) attempt(request []any, remainingMs int64) (int64, []any) {
 	var body bytes.Buffer
 	encoder := msgpack.NewEncoder(&body)
 	encoder.UseCompactInts(true)
 	must(0, encoder.Encode(request))
-	c.socket.requests <- body.Bytes()
-	select {
-	case <-c.socket.ended:
-		return uncertain, nil
-	case <-time.After(limit):
-		return silent, nil
-	case response := <-c.socket.responses:
-		return c.decode(response)
+	s := c.takeSocket(c.endpoints[0])
+	s.requests <- body.Bytes()
+
+	for stepMs := int64(firstCheckMs); remainingMs > 0; stepMs = min(remainingMs, checkIntervalMs) {
+		select {
+		case response := <-s.responses:
+			c.idleSockets[c.endpoints[0]] = s
+			return c.decode(response)
+		case <-time.After(milliseconds(stepMs)):
+		}
+		if s.hasEnded() {
+			s.close()
+			return disconnected, nil
+		}
+		remainingMs -= stepMs
 	}
+	s.close()
+	return silent, nil
 }
 
 func (c *client) decode(response []byte) (int64, []any) {
 	decoder := msgpack.NewDecoder(bytes.NewReader(response))
 	decoder.UseLooseInterfaceDecoding(true)
 	fields := must(decoder.DecodeSlice())
+	if id := integer(fields[1]); id != c.serial {
+		panic(fmt.Sprint("request ", c.serial, " got the response of request ", id))
+	}
 	status, revision := integer(fields[2]), integer(fields[6])
 	if (status == 0 || status == timeout) && (c.seen == nil || revision > c.seen[1]) {
 		c.seen = []int64{integer(fields[3]), revision}
@@ -152,18 +206,18 @@ func (c *client) watch(prefix string, revision any, observe func(record any)) er
 
 func (c *client) poll(prefix string, revision any) ([]any, error) {
 	if !c.isNodeOld {
-		waitMs := int64(pollMs)
-		if c.spreadMs == 0 {
-			waitMs = 0
-		}
+		waitMs := min(pollMs+c.spreadMs, maxPollMs)
 		result, err := c.call("watch_poll", waitMs, nil, prefix, revision, waitMs, false, false, true, true, false, true)
 		if err == nil {
 			c.spreadMs = integer(result[3])
 			return result, nil
 		}
-		c.isNodeOld = errors.Is(err, statusError(invalidArgument))
+		if !errors.Is(err, statusError(invalidArgument)) {
+			return nil, err
+		}
+		c.isNodeOld = true
 	}
-	result, err := c.call("watch_poll", shortPollMs, nil, prefix, revision, shortPollMs)
+	result, err := c.call("watch_poll", pollMs, nil, prefix, revision, pollMs)
 	if err == nil && len(result[0].([]any)) == 0 {
 		_, err = c.call("range", 0, "linearizable", prefix, 1)
 	}

@@ -171,7 +171,7 @@ func main() {
 					c := b.connect()
 					for _, _, err := c.read(membersPrefix); hasFailed(err); _, _, err = c.read(membersPrefix) {
 					}
-					c.socket.close()
+					c.closeSockets("")
 					counts.completed.Add(1)
 				}()
 			}

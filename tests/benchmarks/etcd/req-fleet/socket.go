@@ -60,10 +60,13 @@ func connect(source net.IP, address string) *socket {
 	s.ended = make(chan struct{})
 	go func() {
 		defer close(s.ended)
-		dialer := net.Dialer{Timeout: silence, LocalAddr: &net.TCPAddr{IP: source}, Control: setOptions}
+		dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: source}, Control: setOptions}
 		dialer.KeepAliveConfig = net.KeepAliveConfig{Enable: true, Idle: time.Second, Interval: time.Second, Count: 2}
 		connection, err := dialer.DialContext(ctx, "tcp", address)
 		if err != nil {
+			if !errors.Is(err, syscall.ECONNREFUSED) {
+				<-ctx.Done() // ZeroMQ gives up only after a refusal
+			}
 			return
 		}
 		context.AfterFunc(ctx, func() { connection.Close() })
@@ -74,6 +77,15 @@ func connect(source net.IP, address string) *socket {
 		}
 	}()
 	return s
+}
+
+func (s *socket) hasEnded() bool {
+	select {
+	case <-s.ended:
+		return true
+	default:
+		return false
+	}
 }
 
 func setOptions(_, _ string, raw syscall.RawConn) error {
