@@ -15,13 +15,14 @@ import (
 )
 
 const (
-	attemptMs       = 1_000
-	responseMs      = 25
-	pollMs          = 2_000
-	maxPollMs       = 30_000
-	firstCheckMs    = 50
-	checkIntervalMs = 1_000
-	retryTime       = 30 * time.Second
+	attemptMs        = 1_000
+	uploadBytesPerMs = 50
+	responseMs       = 25
+	pollMs           = 2_000
+	maxPollMs        = 30_000
+	firstCheckMs     = 50
+	checkIntervalMs  = 1_000
+	retryTime        = 30 * time.Second
 )
 
 // The statuses.
@@ -81,7 +82,8 @@ func (c *client) call(op string, waitMs int64, consistency any, arguments ...any
 		deadline = deadline.Add(retryTime + milliseconds(3*spreadMs))
 	}
 
-	limitMs := int64(attemptMs)
+	firstLimitMs := int64(attemptMs + len(encode(arguments))/uploadBytesPerMs)
+	limitMs := firstLimitMs
 	backoffMs := int64(10)
 	seen := c.seen
 	mayBeApplied := false
@@ -111,7 +113,7 @@ func (c *client) call(op string, waitMs int64, consistency any, arguments ...any
 				silentEndpoints[c.endpoints[0]] = true
 				limitMs *= 3
 			} else if status != disconnected || len(silentEndpoints) < 2 {
-				limitMs = attemptMs
+				limitMs = firstLimitMs
 			}
 			c.endpoints = slices.Concat(c.endpoints[1:], c.endpoints[:1])
 			c.isNodeOld = false
@@ -123,6 +125,14 @@ func (c *client) call(op string, waitMs int64, consistency any, arguments ...any
 }
 
 func milliseconds(count int64) time.Duration { return time.Duration(count) * time.Millisecond }
+
+func encode(fields []any) []byte {
+	var body bytes.Buffer
+	encoder := msgpack.NewEncoder(&body)
+	encoder.UseCompactInts(true)
+	must(0, encoder.Encode(fields))
+	return body.Bytes()
+}
 
 func (c *client) takeSocket(endpoint string) *socket {
 	if s := c.idleSockets[endpoint]; s != nil {
@@ -138,12 +148,8 @@ func (c *client) takeSocket(endpoint string) *socket {
 
 // attempt notices the end of a connection only at a check, as the example does.
 func (c *client) attempt(request []any, remainingMs int64) (int64, []any) {
-	var body bytes.Buffer
-	encoder := msgpack.NewEncoder(&body)
-	encoder.UseCompactInts(true)
-	must(0, encoder.Encode(request))
 	s := c.takeSocket(c.endpoints[0])
-	s.requests <- body.Bytes()
+	s.requests <- encode(request)
 
 	for stepMs := int64(firstCheckMs); remainingMs > 0; stepMs = min(remainingMs, checkIntervalMs) {
 		select {
