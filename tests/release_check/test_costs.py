@@ -17,6 +17,8 @@ from tests.support.compatibility.release import CHECKOUT, ROOT, load_release
 CALLS_IN_THREAD_AND_FORK = """
 import os, sys, threading
 
+sys.setswitchinterval(1e-6)
+
 def work():
     for _ in range(int(sys.argv[1])):
         abs(0)

@@ -5,7 +5,6 @@ file `$CALL_COUNTS_DIR/PID`. The file is mapped into memory, so a reader needs n
 not wake it.
 """
 
-import itertools
 import mmap
 import os
 import sys
@@ -19,14 +18,13 @@ counters = []
 def create_counter():
     with Path(os.environ["CALL_COUNTS_DIR"], str(os.getpid())).open("w+b") as file:
         file.truncate(8)
-        counters.append((memoryview(mmap.mmap(file.fileno(), 8)).cast("Q"), itertools.count(1)))
+        counters.append(memoryview(mmap.mmap(file.fileno(), 8)).cast("Q"))
 
 
 def count_call(_frame, event, _argument):
     if event in {"call", "c_call"}:
-        # A thread switch within `+=` would lose calls. Here the next call overwrites a stale count.
-        mapped_count, numbers = counters[-1]
-        mapped_count[0] = next(numbers)
+        # CPython switches threads only at calls and loops, so this statement must contain neither.
+        counters[-1][0] += 1
 
 
 create_counter()
