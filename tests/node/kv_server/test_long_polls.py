@@ -53,6 +53,25 @@ def test_partitioned_node_ends_only_current_polls(role, seed):
         assert [reply[REPLY_RESULT:] for reply in node.pop_replies(other_id)] == [((), node.machine.revision, False)]
 
 
+@pytest.mark.parametrize("partitioned_at", range(2_100, 4_100, 300))
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_short_polls_notice_a_partition_as_soon_as_a_long_poll(role, partitioned_at):
+    cluster, leader, follower = start_cluster()
+    node = leader if role == "leader" else follower
+    poll_id = start_poll(node, wait_ms=2_000)
+    for now in range(0, partitioned_at + 3_100, 100):
+        if now == partitioned_at:
+            cluster.partitioned.add(node.node_id)
+        cluster.advance(100)
+        statuses = pop_statuses(node, poll_id)
+        if statuses == [NoLeader.code]:
+            assert now >= partitioned_at
+            return
+        if statuses:
+            poll_id = start_poll(node, wait_ms=2_000)
+    pytest.fail("the node still holds the poll")
+
+
 def test_node_that_has_a_leader_but_applies_nothing_ends_polls(monkeypatch):
     cluster, leader, follower = start_cluster()
     poll_id = start_poll(follower)

@@ -43,10 +43,12 @@ FLEET_CONNECTIONS = 2_500
 """Each further connection counts three times, because the renewals of so many clients need most of the handshakes."""
 LAG_MESSAGE = "this node has lost its leader or lags, so its events may be late; try another node"
 
-_Wait = tuple[int, int, int]
-"""The revision after which a poll waits, its arrival time if it has `current` or else NEVER, and its own revision."""
+_Wait = tuple[int, int, int, int]
+"""The revision after which a poll waits, its arrival time, its own revision, and since when its client has waited for
+a round. Both times are NEVER without `current`."""
 _ARRIVED_AT: Final = 1
 _OWN_REVISION: Final = 2
+_WAITING_SINCE: Final = 3
 
 
 class LongPollService(Service):
@@ -121,15 +123,28 @@ class LongPollService(Service):
             return
 
         replica.authorize(request)
-        arrived_at = request.arrived_at if op.current else NEVER
-        wait = (after_revision, arrived_at, op.after_revision)
+        if op.current:
+            wait = (after_revision, request.arrived_at, op.after_revision, self._find_start_of_wait(request))
+        else:
+            wait = (after_revision, NEVER, op.after_revision, NEVER)
         self.parked.wait(wait, request, selection.prefixes, replica.machine.revision)
         self._count(request, 1)
         if op.current:
-            self._reads.run_rounds_until(request.deadline, now)
+            # The rounds must not stop between this poll and the client's next.
+            self._reads.run_rounds_until(request.deadline + HEARTBEAT_INTERVAL_MS, now)
             self._check_lag_at = min(self._check_lag_at, now + replica.config.election_max_ms)
         self.subscribe_to_applied_entries()
         self.wake(min(request.deadline, self._check_lag_at))
+
+    def _find_start_of_wait(self, request: ClientRequest) -> int:
+        """A series of short polls must notice a partition as soon as one long poll does."""
+        heartbeats = self._reads.heartbeats
+        max_lag_ms = self._replica.config.election_max_ms + LAG_MARGIN_MS
+        is_short = request.deadline < request.arrived_at + max_lag_ms
+        is_lagging = request.arrived_at >= heartbeats.confirmed_at + max_lag_ms
+        if is_short and not is_lagging:
+            return min(request.arrived_at, heartbeats.unconfirmed_since)
+        return request.arrived_at
 
     def _count(self, request: ClientRequest, change: int) -> None:
         if request.is_exempt:
@@ -170,7 +185,7 @@ class LongPollService(Service):
 
     def _retry(self, polls: list[tuple[_Wait, ClientRequest]], scanned_revision: int) -> None:
         """Queue polls that have no events up to `scanned_revision`."""
-        for (after_revision, _, _), request in polls:
+        for (after_revision, *_), request in polls:
             self._read_queue.add(request, partial(self._complete_or_park, max(after_revision, scanned_revision)))
 
     def _reject_if_lagging(self, now: int) -> None:
@@ -180,7 +195,7 @@ class LongPollService(Service):
         self._check_lag_at = heartbeats.confirmed_at + election_ms + LAG_MARGIN_MS
         if now >= self._check_lag_at:
             self._check_lag_at = now + HEARTBEAT_INTERVAL_MS if now < heartbeats.needed_until else NEVER
-            for _, request in self.parked.pop_matching(lambda wait: wait[_ARRIVED_AT] + election_ms <= now):
+            for _, request in self.parked.pop_matching(lambda wait: wait[_WAITING_SINCE] + election_ms <= now):
                 self._count(request, -1)
                 self._replica.reject(request, NoLeader(LAG_MESSAGE))
 

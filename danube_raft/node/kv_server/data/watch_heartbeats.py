@@ -53,6 +53,14 @@ class WatchHeartbeats:
         """In the order in which the streams expire."""
         self._requests_by_slot: dict[int, dict[bytes, ClientRequest]] = {}
 
+    @property
+    def unconfirmed_since(self) -> int:
+        """The start of the oldest incomplete round, or NEVER."""
+        if not self._rounds:
+            return NEVER
+        _, started_at = self._rounds[0]
+        return started_at
+
     def open_stream(self, request: ClientRequest, now: int) -> None:
         """Start or replace the stream of the request's connection."""
         self.connection_closed(request.envelope[0])
