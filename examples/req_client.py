@@ -9,10 +9,11 @@ authentication:
 A *call* is one operation, such as a put. It consists of *attempts*, each of which sends the request to one node and
 waits for a limited time. If an attempt fails, the call pauses briefly and tries the next node.
 
-    Client      runs calls, reads and watches
-    _Session    the client ID, serial and revision, which make retries and reads correct
-    _Retries    the timeouts and pauses of one call
-    _Nodes      the sockets
+    Client       runs calls, reads and watches
+    _Session     the client ID, serial and revision, which make retries and reads correct
+    _Retries     the timeouts and pauses of one call
+    _Nodes       the order of the nodes, and their connections
+    _Connection  one socket
 """
 
 from __future__ import annotations
@@ -69,6 +70,9 @@ RESPONSE_MS = 25
 """The client waits this much longer than the node, so that it can tell the node's timeout from silence."""
 WAIT_FACTOR = 1.1
 """A busy node may end a long wait a little late."""
+SMALL_READ_MS = 12_000
+TRANSFER_MS = 300_000
+"""How long the last attempt may take at a node that has responded to a small read. It passes 1 MiB at 30 kbit/s."""
 
 MIN_BACKOFF_S = 0.01
 MAX_BACKOFF_S = 0.75
@@ -93,6 +97,8 @@ MAX_SOCKETS = 4_096
 """ZeroMQ's default of 1,023 is too low for a process with hundreds of clients."""
 
 _POLLOUT = int(zmq.POLLOUT)
+_SMALL_READ = msgpack.packb([PROTOCOL_VERSION, "get", 0, ATTEMPT_MS, "stale", None, None, None, None, "/no-such-key"])
+"""It has the request ID 0, and needs neither a leader nor a session."""
 
 
 class Rejected(Exception):
@@ -127,6 +133,7 @@ class Client:
     def __init__(self, endpoints: Sequence[str], curve: Mapping[str, str] | None = None) -> None:
         self._nodes = _Nodes(endpoints, curve)
         self._session = _Session()
+        self._packer = msgpack.Packer()
         self._pid = os.getpid()
         self._call_lock = threading.RLock()
         """Held during a call. It is reentrant, because a signal handler may make a last call before it exits."""
@@ -197,19 +204,19 @@ class Client:
         serial = session.serial
         body = [session.client_id, serial, serial, *args]
 
-        retries = self._plan_retries(op, len(msgpack.packb(args)), wait_ms)
+        retries = self._plan_retries(op, len(self._packer.pack(args)), wait_ms)
         may_be_applied = False
         while True:
             # Once an attempt may have been applied, the later ones repeat its revision. That identifies them as
             # duplicates even if they arrive after the nodes have forgotten this client.
             if not may_be_applied:
                 min_revision = session.min_revision
-            header = [PROTOCOL_VERSION, op, serial, retries.timeout_ms, consistency, min_revision]
-            response = self._nodes.attempt(serial, msgpack.packb(header + body), retries.timeout_ms + RESPONSE_MS)
+            header = [PROTOCOL_VERSION, op, serial, retries.node_timeout_ms, consistency, min_revision]
+            response = self._nodes.attempt(serial, self._packer.pack(header + body), retries.client_timeout_ms)
 
             session.observe(response)
             if response.status == OK:
-                self._nodes.close_other_sockets()
+                self._nodes.close_other_connections()
                 return response.result
 
             if response.status >= UNCERTAIN:
@@ -230,8 +237,21 @@ class Client:
         retries.adapt_timeout(status, self._nodes.endpoints[0])
         retries.pause(status, len(self._nodes.endpoints))
         self._nodes.move_to_next()
-        # The time is checked last, because the process may have been suspended for minutes during the pause.
-        return retries.start_next()
+
+        # The message may need more time than is left. It gets that time, but only at a node that is not frozen.
+        is_node_responsive = retries.is_time_short() and self._move_to_responsive_node(retries)
+        # The time is checked last, because the process may have been suspended for minutes during a pause.
+        return retries.start_next(is_node_responsive)
+
+    def _move_to_responsive_node(self, retries: _Retries) -> bool:
+        """Send a small read to each node in turn. Returns False if none responds in the time for retries."""
+        while (remaining_ms := retries.measure_remaining_ms()) >= 0:
+            status = self._nodes.attempt(0, _SMALL_READ, min(SMALL_READ_MS, remaining_ms)).status
+            if status not in (SILENT, DISCONNECTED):
+                return True
+            retries.pause(status, len(self._nodes.endpoints))
+            self._nodes.move_to_next()
+        return False
 
     def _poll(self, prefix: str, revision: int) -> tuple[Sequence[Any], int]:
         """Wait for the events after a revision. Returns them, if there are any, and the revision to continue from."""
@@ -317,8 +337,10 @@ class _Retries:
         self._attempt_ms = self._first_attempt_ms
         self._wait_ms = int(WAIT_FACTOR * (wait_ms + spread_ms))
         """The part of each timeout that does not grow. In a fleet, a new connection may take as long as the spread."""
-        self.timeout_ms = self._wait_ms + self._attempt_ms
-        """The timeout of the current attempt."""
+        self.node_timeout_ms = self._wait_ms + self._attempt_ms
+        """How long the node may take for the current attempt."""
+        self.client_timeout_ms = self.node_timeout_ms + RESPONSE_MS
+        """How long the client waits for its response."""
 
     def pause(self, status: int, endpoint_count: int) -> None:
         """Sleep after a failed attempt. The time is random, so that a node's clients do not all move at once."""
@@ -347,16 +369,24 @@ class _Retries:
             # A frozen node that comes later in the round must not get a long timeout.
             self._attempt_ms = self._first_attempt_ms
 
-    def start_next(self) -> bool:
-        """Set `timeout_ms` for the next attempt. Returns False if the time for retries is over."""
-        remaining_ms = int(1_000 * (self._deadline - time.monotonic()))
-        # The last attempt ends soon after the deadline.
-        self.timeout_ms = self._wait_ms + min(self._attempt_ms, remaining_ms + ATTEMPT_MS)
+    def measure_remaining_ms(self) -> int:
+        return int(1_000 * (self._deadline - time.monotonic()))
+
+    def is_time_short(self) -> bool:
+        """Whether the next attempt needs more time than is left for retries."""
+        return self._attempt_ms > self.measure_remaining_ms() + ATTEMPT_MS
+
+    def start_next(self, is_node_responsive: bool) -> bool:
+        """Set the timeouts of the next attempt. Returns False if the time for retries is over."""
+        remaining_ms = self.measure_remaining_ms()
+        # The node ends the last attempt soon after the deadline. Only a slow transfer can make it last longer.
+        self.node_timeout_ms = self._wait_ms + min(self._attempt_ms, remaining_ms + ATTEMPT_MS)
+        self.client_timeout_ms = self.node_timeout_ms + (TRANSFER_MS if is_node_responsive else RESPONSE_MS)
         return remaining_ms >= 0
 
 
 class _Nodes:
-    """The sockets of one client, at most one for each node. The current node is the first of `endpoints`."""
+    """The connections of one client, at most one for each node. The current node is the first of `endpoints`."""
 
     def __init__(self, endpoints: Sequence[str], curve: Mapping[str, str] | None) -> None:
         self.endpoints = list(endpoints)
@@ -364,9 +394,9 @@ class _Nodes:
         """Whether it has rejected a poll as an older release does. A new connection resets this, because the node may
         have been upgraded."""
         self.curve = curve
-        self._idle_sockets: dict[str, zmq.Socket[bytes]] = {}
-        """By endpoint: the sockets that await no response. Only they can be reused."""
-        self._all_sockets: WeakSet[zmq.Socket[bytes]] = WeakSet()
+        self._idle_connections: dict[str, _Connection] = {}
+        """By endpoint: the connections that await no response. Only they can be reused."""
+        self._all_connections: WeakSet[_Connection] = WeakSet()
         self._is_closed = False
 
         # The limit can change only until the process opens its first socket.
@@ -374,7 +404,7 @@ class _Nodes:
         context.set(zmq.MAX_SOCKETS, max(MAX_SOCKETS, int(context.get(zmq.MAX_SOCKETS))))
         # The handshake starts now, so that the first call need not wait for it.
         with suppress(_NoResponse):
-            self._idle_sockets[self.endpoints[0]] = self._connect(self.endpoints[0])
+            self._idle_connections[self.endpoints[0]] = self._connect(self.endpoints[0])
 
     def move_to_next(self) -> None:
         self.endpoints.append(self.endpoints.pop(0))
@@ -384,65 +414,99 @@ class _Nodes:
         """Send a request to the current node, and return its response or the reason why there is none."""
         endpoint = self.endpoints[0]
         try:
-            return self._send_to(endpoint, request_id, request, timeout_ms)
+            connection = self._take_connection(endpoint)
+            response = connection.exchange(request_id, request, timeout_ms)
         except _NoResponse as failure:
             return _Response(failure.status, [f"no response from {endpoint}; check the endpoints and the access key"])
 
-    def _send_to(self, endpoint: str, request_id: int, request: bytes, timeout_ms: int) -> _Response:
-        socket = self._take_socket(endpoint)
-        try:
-            response = _exchange(socket, request_id, request, timeout_ms)
-        except BaseException:
-            # After a timeout or a KeyboardInterrupt, the response may still arrive on this socket. A later request
-            # would take it for its own.
-            socket.close()
-            raise
-
-        # Even after an error, the socket is kept, because during an election a call tries each node several times.
-        self._idle_sockets[endpoint] = socket
+        # Even after an error, the connection is kept, because during an election a call tries each node several times.
+        self._idle_connections[endpoint] = connection
         return response
 
-    def close_other_sockets(self) -> None:
+    def close_other_connections(self) -> None:
         """Keep only the connection to the current node, because each connection costs its node memory."""
-        for endpoint in list(self._idle_sockets):
+        for endpoint in list(self._idle_connections):
             if endpoint != self.endpoints[0]:
-                self._idle_sockets.pop(endpoint).close()
+                self._idle_connections.pop(endpoint).close()
 
     def close(self) -> None:
         self._is_closed = True
-        for socket in list(self._all_sockets):
-            socket.close()
+        for connection in list(self._all_connections):
+            connection.close()
 
-    def _take_socket(self, endpoint: str) -> zmq.Socket[bytes]:
-        """Return the idle socket of an endpoint, or else a new one."""
+    def _take_connection(self, endpoint: str) -> _Connection:
+        """Return the idle connection to an endpoint, or else a new one."""
         if self._is_closed:
             raise zmq.ZMQError(zmq.ENOTSOCK, "the client is closed")
-        socket = self._idle_sockets.pop(endpoint, None)
-        if socket is None:
+        connection = self._idle_connections.pop(endpoint, None)
+        if connection is None:
             return self._connect(endpoint)
-        if _is_given_up(socket):
+        if connection.is_given_up():
             # The node has probably restarted. Nothing was sent, so this costs no attempt.
-            socket.close()
+            connection.close()
             return self._connect(endpoint)
-        return socket
+        return connection
 
-    def _connect(self, endpoint: str) -> zmq.Socket[bytes]:
-        """Start to connect. The socket accepts a request at once, and sends it after the handshake."""
-        url = _resolve(endpoint)
+    def _connect(self, endpoint: str) -> _Connection:
+        connection = _Connection(_resolve(endpoint), self.curve)
+        self._all_connections.add(connection)
+        self.is_current_node_old = False
+        return connection
+
+
+class _Connection:
+    """A REQ socket to one node. It accepts a request at once, and sends it after the handshake."""
+
+    def __init__(self, url: str, curve: Mapping[str, str] | None) -> None:
         socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.REQ)
-        self._all_sockets.add(socket)
         # A request that was not sent in time must not be sent later, and must not delay the exit of the program.
         socket.linger = 0
-        socket.ipv6 = endpoint.startswith("[")
+        socket.ipv6 = url.startswith("tcp://[")
         _give_up_failed_connections(socket)
-        if self.curve:
-            socket.curve_serverkey = self.curve["ZMQ_CURVE_SERVERKEY"].encode()
-            socket.curve_publickey = self.curve["ZMQ_CURVE_PUBLICKEY"].encode()
-            socket.curve_secretkey = self.curve["ZMQ_CURVE_SECRETKEY"].encode()
-
+        if curve:
+            socket.curve_serverkey = curve["ZMQ_CURVE_SERVERKEY"].encode()
+            socket.curve_publickey = curve["ZMQ_CURVE_PUBLICKEY"].encode()
+            socket.curve_secretkey = curve["ZMQ_CURVE_SECRETKEY"].encode()
         socket.connect(url)
-        self.is_current_node_old = False
-        return socket
+
+        self._socket = socket
+        self._poller = zmq.Poller()
+        self._poller.register(socket, zmq.POLLIN)
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def is_given_up(self) -> bool:
+        """A socket is writable from `connect` until ZeroMQ gives up its connection."""
+        return not int(self._socket.get(zmq.EVENTS)) & _POLLOUT
+
+    def exchange(self, request_id: int, request: bytes, timeout_ms: int) -> _Response:
+        """Send a request and receive its response. Raises _NoResponse. Any error closes the connection."""
+        try:
+            # A blocking send would never return if ZeroMQ has just given up the connection.
+            self._socket.send(request, zmq.DONTWAIT)
+            self._await_response(timeout_ms)
+            return _parse_response(self._socket.recv(zmq.DONTWAIT), request_id)
+        except zmq.Again:
+            self.close()
+            raise _NoResponse(DISCONNECTED) from None
+        except BaseException:
+            # After a timeout or a KeyboardInterrupt, the response may still arrive on this socket. A later request
+            # would take it for its own.
+            self.close()
+            raise
+
+    def _await_response(self, timeout_ms: int) -> None:
+        """Return once a response has arrived. Raises _NoResponse."""
+        remaining_ms = timeout_ms
+        step_ms = FIRST_CHECK_MS
+        while not self._poller.poll(step_ms):
+            if self.is_given_up():
+                raise _NoResponse(DISCONNECTED)
+            remaining_ms -= step_ms
+            if remaining_ms <= 0:
+                raise _NoResponse(SILENT)
+            step_ms = min(remaining_ms, CHECK_INTERVAL_MS)
 
 
 class _NoResponse(Exception):
@@ -475,16 +539,8 @@ def _look_up(host: str, family: int) -> str:
     return str(socket_address[0])
 
 
-def _exchange(socket: zmq.Socket[bytes], request_id: int, request: bytes, timeout_ms: int) -> _Response:
-    """Send a request and receive its response. Raises _NoResponse."""
-    try:
-        # A blocking send would never return if ZeroMQ has just given up the connection.
-        socket.send(request, zmq.DONTWAIT)
-        _await_response(socket, timeout_ms)
-        frame = socket.recv(zmq.DONTWAIT)
-    except zmq.Again:
-        raise _NoResponse(DISCONNECTED) from None
-
+def _parse_response(frame: bytes, request_id: int) -> _Response:
+    """Raises _NoResponse if the frame is the response to another request."""
     _version, response_id, status, cluster_id, _node_id, _term, revision, *result = msgpack.unpackb(frame)
     # A node that cannot read the ID of a request rejects it with the ID 0.
     is_unreadable = response_id == 0 and status != OK
@@ -493,21 +549,8 @@ def _exchange(socket: zmq.Socket[bytes], request_id: int, request: bytes, timeou
     return _Response(status, result, cluster_id, revision)
 
 
-def _await_response(socket: zmq.Socket[bytes], timeout_ms: int) -> None:
-    """Return once a response has arrived. Raises _NoResponse."""
-    remaining_ms = timeout_ms
-    step_ms = FIRST_CHECK_MS
-    while not socket.poll(step_ms):
-        if _is_given_up(socket):
-            raise _NoResponse(DISCONNECTED)
-        remaining_ms -= step_ms
-        if remaining_ms <= 0:
-            raise _NoResponse(SILENT)
-        step_ms = min(remaining_ms, CHECK_INTERVAL_MS)
-
-
 def _give_up_failed_connections(socket: zmq.Socket[bytes]) -> None:
-    """Make ZeroMQ give up a connection that is refused, closed or broken, so that `_is_given_up` can tell.
+    """Make ZeroMQ give up a connection that is refused, closed or broken, so that `is_given_up` can tell.
 
     This is optional. Without it, such an attempt ends at its timeout, as does one whose host cannot be reached at all.
     """
@@ -524,11 +567,6 @@ def _give_up_failed_connections(socket: zmq.Socket[bytes]) -> None:
     socket.tcp_keepalive_intvl = 1
     socket.tcp_keepalive_cnt = 2
     socket.tcp_maxrt = UNREACHABLE_MS
-
-
-def _is_given_up(socket: zmq.Socket[bytes]) -> bool:
-    """A socket is writable from `connect` until ZeroMQ gives up its connection."""
-    return not int(socket.get(zmq.EVENTS)) & _POLLOUT
 
 
 def main(endpoints: str, prefix: str) -> None:

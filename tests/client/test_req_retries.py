@@ -56,6 +56,8 @@ class ModelCluster:
 
     def respond(self, request):
         rng = self._rng
+        if request[OP] == "get":
+            return rng.choice((0.01, 1_000)), req_client.OK, [None]
         if self._delayed_requests and rng.random() < 0.3:
             self._apply(self._delayed_requests.pop(rng.randrange(len(self._delayed_requests))))
         if rng.random() > self._failure_chance:
@@ -132,11 +134,30 @@ def test_poll_lasts_longer_at_a_node_with_many_clients(monkeypatch, spread_ms, w
     assert [request[ARGS + 2] for request in client.requests] == [2_000, wait_ms]
 
 
-@pytest.mark.parametrize(("latency_s", "attempt_count"), [(0.7, 1), (3, 2), (8, 3), (11, 4)])
+@pytest.mark.parametrize(("latency_s", "attempt_count"), [(0.7, 1), (3, 2), (8, 3), (11, 5)])
 def test_late_response_needs_few_attempts(monkeypatch, latency_s, attempt_count):
     with closing(TimedClient(monkeypatch, lambda _: (latency_s, 0, [None]))) as client:
         client.call("get", "/a")
     assert len(client.requests) == attempt_count
+
+
+@pytest.mark.parametrize("seed", series(30, long=1_000))
+def test_transfer_that_outlasts_the_time_for_retries_succeeds(monkeypatch, seed):
+    rng = random.Random(seed)
+    transfer_s = rng.uniform(5, 300)
+    sick_endpoint = rng.choice(("a:1", "b:1", "c:1", None))
+    sick_duration_s = rng.choice((0, 1_000))
+    value = bytes(rng.choice((0, 1_000_000)))
+
+    def respond(request):
+        if client._nodes.endpoints[0] == sick_endpoint:
+            return sick_duration_s, req_client.DISCONNECTED, ["refused"]
+        return (transfer_s, 0, ["done"]) if request[OP] == "txn" else (0.5, 0, [None])
+
+    with closing(TimedClient(monkeypatch, respond)) as client:
+        assert client.call("txn", value) == ["done"]
+    assert client.now_s < req_client.RETRY_S + transfer_s
+    assert client.requests[-1][TIMEOUT_MS] < 1_000 * req_client.RETRY_S, "a node without a leader must not hold it"
 
 
 def test_late_response_arrives_although_one_node_is_down(monkeypatch):

@@ -37,7 +37,7 @@ def test_retries_reuse_one_connection_per_node(node, other_node, patient_attempt
     other_node.script += [reject_with(errors.NoLeader("election"))] * 3
     with closing(Client([node.endpoint, other_node.endpoint])) as client:
         assert client.call("put", "/a", b"1")[1] == 1
-        assert list(client._nodes._idle_sockets) == [node.endpoint]
+        assert list(client._nodes._idle_connections) == [node.endpoint]
     assert (len(node.connections), len(other_node.connections)) == (1, 1)
 
 
@@ -63,6 +63,16 @@ def test_large_message_passes_a_narrow_link(node, op):
         else:
             assert client.call("get", "/a")[0][1] == value
     assert len(node.requests) <= 4
+
+
+@pytest.mark.slow
+def test_large_response_outlasts_the_time_for_retries(node, monkeypatch):
+    monkeypatch.setattr(req_client, "RETRY_S", 2)
+    value = bytes(300_000)
+    with closing(Client([node.endpoint])) as client:
+        client.call("put", "/a", value)
+    with Proxy(node.endpoint, bytes_per_s=75_000) as proxy, closing(Client([proxy.endpoint])) as client:
+        assert client.call("get", "/a")[0][1] == value
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])

@@ -216,17 +216,18 @@ def test_program_prints_keys_and_then_changes(cluster):
 
 
 def test_write_with_lost_response_is_applied_once(cluster, monkeypatch):
-    exchange = req_client._exchange
+    exchange = req_client._Connection.exchange
     lost_ids = set()
 
-    def lose_every_tenth_response(socket, request_id, *arguments):
-        response = exchange(socket, request_id, *arguments)
+    def lose_every_tenth_response(connection, request_id, *arguments):
+        response = exchange(connection, request_id, *arguments)
         if request_id % 10 or request_id in lost_ids:
             return response
         lost_ids.add(request_id)
+        connection.close()
         raise req_client._NoResponse(req_client.SILENT)
 
-    monkeypatch.setattr(req_client, "_exchange", lose_every_tenth_response)
+    monkeypatch.setattr(req_client._Connection, "exchange", lose_every_tenth_response)
     with connect(cluster, cluster.nodes[0]) as client:
         ids = [client.call("allocate_id", "req")[0] for _ in range(30)]
     assert (ids, len(lost_ids)) == (list(range(1, 31)), 3)

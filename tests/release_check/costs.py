@@ -46,10 +46,10 @@ TOLERANCES = {
 }
 """Wake-ups vary most, because a thread that was preempted finds its next message without waiting."""
 ACCEPTED_LOSSES = {
-    # The example is a text to learn from, with one step per function. It still makes half as many calls as in 0.8.0.
-    ("0.9.0", "put", "req", "client_calls"): Tolerance(1, 21),
-    ("0.9.0", "get", "req", "client_calls"): Tolerance(1, 21),
-    ("0.9.0", "event", "req", "client_calls"): Tolerance(1, 21),
+    # The example has one step per function, and so more calls. They add no measurable CPU time to a request.
+    ("0.9.0", "put", "req", "client_calls"): Tolerance(1, 12),
+    ("0.9.0", "get", "req", "client_calls"): Tolerance(1, 12),
+    ("0.9.0", "event", "req", "client_calls"): Tolerance(1, 12),
     # Each of its two idle watches sends 30 requests per minute instead of 2.
     ("0.9.0", "idle client, per s", "req", "client_calls"): Tolerance(1, 85),
     ("0.9.0", "idle client, per s", "req", "messages"): Tolerance(1, 2.2),

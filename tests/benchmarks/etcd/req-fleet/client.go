@@ -20,6 +20,8 @@ const (
 	responseMs       = 25
 	pollMs           = 2_000
 	maxPollMs        = 30_000
+	smallReadMs      = 12_000
+	transferMs       = 300_000
 	firstCheckMs     = 50
 	checkIntervalMs  = 1_000
 	retryTime        = 30 * time.Second
@@ -88,10 +90,11 @@ func (c *client) call(op string, waitMs int64, consistency any, arguments ...any
 	seen := c.seen
 	mayBeApplied := false
 	silentEndpoints := map[string]bool{}
+	extraMs := int64(responseMs)
 	for failureCount := 0; ; failureCount++ {
 		timeoutMs := 11*(waitMs+spreadMs)/10 + min(limitMs, attemptMs+time.Until(deadline).Milliseconds())
 		header := []any{1, op, c.serial, timeoutMs, consistency, seen, c.id, c.serial, c.serial}
-		status, result := c.attempt(append(header, arguments...), timeoutMs+responseMs)
+		status, result := c.attempt(append(header, arguments...), timeoutMs+extraMs)
 		if status == 0 {
 			c.closeSockets(c.endpoints[0])
 			return result, nil
@@ -115,13 +118,36 @@ func (c *client) call(op string, waitMs int64, consistency any, arguments ...any
 			} else if status != disconnected || len(silentEndpoints) < 2 {
 				limitMs = firstLimitMs
 			}
-			c.endpoints = slices.Concat(c.endpoints[1:], c.endpoints[:1])
-			c.isNodeOld = false
+			c.moveToNext()
+
+			extraMs = responseMs
+			isTimeShort := limitMs > time.Until(deadline).Milliseconds()+attemptMs
+			if isTimeShort && c.moveToResponsiveNode(deadline, max(backoffMs, spreadMs)) {
+				extraMs = transferMs
+			}
 		}
 		if !canRetry || time.Now().After(deadline) {
 			return nil, fmt.Errorf("%s: %w %v", op, statusError(status), result)
 		}
 	}
+}
+
+func (c *client) moveToNext() {
+	c.endpoints = slices.Concat(c.endpoints[1:], c.endpoints[:1])
+	c.isNodeOld = false
+}
+
+func (c *client) moveToResponsiveNode(deadline time.Time, pauseMs int64) bool {
+	smallRead := []any{1, "get", c.serial, attemptMs, "stale", nil, nil, nil, nil, "/no-such-key"}
+	for time.Now().Before(deadline) {
+		status, _ := c.attempt(smallRead, min(smallReadMs, time.Until(deadline).Milliseconds()))
+		if status != silent && status != disconnected {
+			return true
+		}
+		time.Sleep(rand.N(milliseconds(pauseMs)))
+		c.moveToNext()
+	}
+	return false
 }
 
 func milliseconds(count int64) time.Duration { return time.Duration(count) * time.Millisecond }
