@@ -70,9 +70,14 @@ RESPONSE_MS = 25
 """The client waits this much longer than the node, so that it can tell the node's timeout from silence."""
 WAIT_FACTOR = 1.1
 """A busy node may end a long wait a little late."""
-SMALL_READ_MS = 12_000
+
 TRANSFER_MS = 300_000
-"""How long the last attempt may take at a node that has responded to a small read. It passes 1 MiB at 30 kbit/s."""
+"""How long the last attempt may take at a node that has served a small read. It passes 1 MiB at 30 kbit/s."""
+MAX_SMALL_READ_MS = 12_000
+SEARCH_MS = 14_000
+"""The part of the time for retries that is kept for these reads. It is enough to get past one frozen node."""
+SMALL_OPERATIONS = ("lease_grant", "lease_keep_alive")
+"""Their messages never need TRANSFER_MS, and a lease would expire during it."""
 
 MIN_BACKOFF_S = 0.01
 MAX_BACKOFF_S = 0.75
@@ -97,8 +102,10 @@ MAX_SOCKETS = 4_096
 """ZeroMQ's default of 1,023 is too low for a process with hundreds of clients."""
 
 _POLLOUT = int(zmq.POLLOUT)
-_SMALL_READ = msgpack.packb([PROTOCOL_VERSION, "get", 0, ATTEMPT_MS, "stale", None, None, None, None, "/no-such-key"])
-"""It has the request ID 0, and needs neither a leader nor a session."""
+_EMPTY_RANGE = ["", None, None, None, False, False, False, "", ""]
+"""The arguments of a `range` from "" up to "", which every user may read."""
+_SMALL_READ = msgpack.packb([PROTOCOL_VERSION, "range", 0, ATTEMPT_MS, "linearizable", *[None] * 4, *_EMPTY_RANGE])
+"""It has the request ID 0 and no session. A partitioned node fails it."""
 
 
 class Rejected(Exception):
@@ -221,7 +228,7 @@ class Client:
 
             if response.status >= UNCERTAIN:
                 may_be_applied = True
-            if not self._prepare_retry(response.status, retries):
+            if not self._prepare_retry(op, response.status, retries):
                 raise _build_error(op, response, may_be_applied)
 
     def _plan_retries(self, op: str, size_bytes: int, wait_ms: int) -> _Retries:
@@ -230,26 +237,29 @@ class Client:
         retry_s = POLL_RETRY_FACTOR * RETRY_S + SPREADS_PER_RETRY_TIME * self._spread_ms / 1_000
         return _Retries(retry_s, size_bytes, wait_ms, self._spread_ms)
 
-    def _prepare_retry(self, status: int, retries: _Retries) -> bool:
-        """Pause and move to the next node. Returns False if the call must fail instead."""
+    def _prepare_retry(self, op: str, status: int, retries: _Retries) -> bool:
+        """Pause, and choose the node and the timeouts of the next attempt. Returns False if the call must fail."""
         if status not in RETRYABLE_STATUSES and status < FIRST_FATAL:
             return False
         retries.adapt_timeout(status, self._nodes.endpoints[0])
         retries.pause(status, len(self._nodes.endpoints))
         self._nodes.move_to_next()
 
-        # The message may need more time than is left. It gets that time, but only at a node that is not frozen.
-        is_node_responsive = retries.is_time_short() and self._move_to_responsive_node(retries)
-        # The time is checked last, because the process may have been suspended for minutes during a pause.
-        return retries.start_next(is_node_responsive)
+        # The message may need more time than retries can give it. It gets that time, but only at a healthy node.
+        allows_slow_transfer = False
+        if status == SILENT and op not in SMALL_OPERATIONS and retries.has_growth_failed():
+            allows_slow_transfer = self._move_to_healthy_node(retries)
 
-    def _move_to_responsive_node(self, retries: _Retries) -> bool:
-        """Send a small read to each node in turn. Returns False if none responds in the time for retries."""
-        while (remaining_ms := retries.measure_remaining_ms()) >= 0:
-            status = self._nodes.attempt(0, _SMALL_READ, min(SMALL_READ_MS, remaining_ms)).status
-            if status not in (SILENT, DISCONNECTED):
+        # The time is checked last, because the process may have been suspended for minutes during a pause.
+        return retries.start_next(allows_slow_transfer)
+
+    def _move_to_healthy_node(self, retries: _Retries) -> bool:
+        """Send a small read to each node in turn, until one serves it. Returns False if none does."""
+        for _ in range(len(self._nodes.endpoints)):
+            if retries.measure_remaining_ms() < 0:
+                break
+            if self._nodes.attempt(0, _SMALL_READ, retries.choose_small_read_ms()).status == OK:
                 return True
-            retries.pause(status, len(self._nodes.endpoints))
             self._nodes.move_to_next()
         return False
 
@@ -331,7 +341,7 @@ class _Retries:
         self._spread_ms = spread_ms
         self._failure_count = 0
         self._backoff_s = MIN_BACKOFF_S
-        self._silent_endpoints: set[str] = set()
+        self._silences_by_endpoint: dict[str, int] = {}
 
         self._first_attempt_ms = ATTEMPT_MS + min(size_bytes // UPLOAD_BYTES_PER_MS, MAX_ALLOWANCE_MS)
         self._attempt_ms = self._first_attempt_ms
@@ -360,11 +370,8 @@ class _Retries:
     def adapt_timeout(self, status: int, endpoint: str) -> None:
         """Choose how long the next attempt may take, after one at this endpoint has failed."""
         if status == SILENT:
-            self._silent_endpoints.add(endpoint)
+            self._silences_by_endpoint[endpoint] = self._silences_by_endpoint.get(endpoint, 0) + 1
             self._attempt_ms *= TIMEOUT_GROWTH
-        elif status == DISCONNECTED and len(self._silent_endpoints) > 1:
-            # Several silent nodes suggest a narrow link. A node that is down must not undo what the others need.
-            return
         else:
             # A frozen node that comes later in the round must not get a long timeout.
             self._attempt_ms = self._first_attempt_ms
@@ -372,16 +379,25 @@ class _Retries:
     def measure_remaining_ms(self) -> int:
         return int(1_000 * (self._deadline - time.monotonic()))
 
-    def is_time_short(self) -> bool:
-        """Whether the next attempt needs more time than is left for retries."""
-        return self._attempt_ms > self.measure_remaining_ms() + ATTEMPT_MS
+    def has_growth_failed(self) -> bool:
+        """Whether longer timeouts alone are unlikely to end the silence."""
+        # The errors of one sick node may reset the timeout in every round.
+        is_repeated = max(self._silences_by_endpoint.values()) > 1
+        is_last_chance = self._wait_ms + self._attempt_ms + SEARCH_MS > self.measure_remaining_ms()
+        return is_repeated or is_last_chance
 
-    def start_next(self, is_node_responsive: bool) -> bool:
+    def choose_small_read_ms(self) -> int:
+        """A small read gets as long as the attempt that has just been silent."""
+        failed_attempt_ms = self._attempt_ms // TIMEOUT_GROWTH
+        limit_ms = min(MAX_SMALL_READ_MS, self.measure_remaining_ms())
+        return self._spread_ms + min(failed_attempt_ms, limit_ms) + RESPONSE_MS
+
+    def start_next(self, allows_slow_transfer: bool) -> bool:
         """Set the timeouts of the next attempt. Returns False if the time for retries is over."""
         remaining_ms = self.measure_remaining_ms()
         # The node ends the last attempt soon after the deadline. Only a slow transfer can make it last longer.
         self.node_timeout_ms = self._wait_ms + min(self._attempt_ms, remaining_ms + ATTEMPT_MS)
-        self.client_timeout_ms = self.node_timeout_ms + (TRANSFER_MS if is_node_responsive else RESPONSE_MS)
+        self.client_timeout_ms = self.node_timeout_ms + (TRANSFER_MS if allows_slow_transfer else RESPONSE_MS)
         return remaining_ms >= 0
 
 

@@ -56,7 +56,7 @@ class ModelCluster:
 
     def respond(self, request):
         rng = self._rng
-        if request[OP] == "get":
+        if request[OP] == "range":
             return rng.choice((0.01, 1_000)), req_client.OK, [None]
         if self._delayed_requests and rng.random() < 0.3:
             self._apply(self._delayed_requests.pop(rng.randrange(len(self._delayed_requests))))
@@ -136,37 +136,49 @@ def test_poll_lasts_longer_at_a_node_with_many_clients(monkeypatch, spread_ms, w
 
 @pytest.mark.parametrize(("latency_s", "attempt_count"), [(0.7, 1), (3, 2), (8, 3), (11, 5)])
 def test_late_response_needs_few_attempts(monkeypatch, latency_s, attempt_count):
-    with closing(TimedClient(monkeypatch, lambda _: (latency_s, 0, [None]))) as client:
+    def respond(request):
+        return (latency_s if request[OP] == "get" else 0.3), 0, [None]
+
+    with closing(TimedClient(monkeypatch, respond)) as client:
         client.call("get", "/a")
     assert len(client.requests) == attempt_count
 
 
-@pytest.mark.parametrize("seed", series(30, long=1_000))
+@pytest.mark.parametrize("seed", series(30, long=3_000))
 def test_transfer_that_outlasts_the_time_for_retries_succeeds(monkeypatch, seed):
     rng = random.Random(seed)
     transfer_s = rng.uniform(5, 300)
     sick_endpoint = rng.choice(("a:1", "b:1", "c:1", None))
-    sick_duration_s = rng.choice((0, 1_000))
-    value = bytes(rng.choice((0, 1_000_000)))
+    sickness = rng.choice(("down", "frozen", "partitioned"))
+    op = rng.choice(("txn", "watch_poll"))
+    # A partitioned node fails a poll within 5 s, but may hold any other request until its timeout.
+    max_hold_s = rng.choice((2, 5 if op == "watch_poll" else 1_000))
+    value = bytes(rng.choice((0, rng.randrange(600_000))) if op == "txn" else 0)
+    spread_ms = rng.randrange(100 if sickness == "frozen" else 10_000)
+    wait_ms = 2_000 + spread_ms if op == "watch_poll" else 0
 
     def respond(request):
         if client._nodes.endpoints[0] == sick_endpoint:
-            return sick_duration_s, req_client.DISCONNECTED, ["refused"]
-        return (transfer_s, 0, ["done"]) if request[OP] == "txn" else (0.5, 0, [None])
+            return {
+                "down": (0, req_client.DISCONNECTED, ["refused"]),
+                "frozen": (1_000, 0, []),
+                "partitioned": (min(max_hold_s, request[TIMEOUT_MS] / 1_000), req_client.NO_LEADER, ["no leader"]),
+            }[sickness]
+        return (transfer_s, 0, ["done"]) if request[OP] == op else (0.3, 0, [None])
 
     with closing(TimedClient(monkeypatch, respond)) as client:
-        assert client.call("txn", value) == ["done"]
-    assert client.now_s < req_client.RETRY_S + transfer_s
-    assert client.requests[-1][TIMEOUT_MS] < 1_000 * req_client.RETRY_S, "a node without a leader must not hold it"
+        client._spread_ms = spread_ms
+        assert client.call(op, value, wait_ms=wait_ms) == ["done"]
+    assert client.requests[-1][TIMEOUT_MS] < 80_000, "a node without a leader must not hold it"
 
 
-def test_late_response_arrives_although_one_node_is_down(monkeypatch):
-    def respond(_):
-        is_down = len(client.requests) % 3 == 0
-        return (0, req_client.DISCONNECTED, ["refused"]) if is_down else (8, 0, [None])
+def test_renewal_gets_no_time_for_a_slow_transfer(monkeypatch):
+    def respond(request):
+        return (0.3 if request[OP] == "range" else 100), 0, [None]
 
-    with closing(TimedClient(monkeypatch, respond)) as client:
-        assert client.call("get", "/a") == [None]
+    with closing(TimedClient(monkeypatch, respond)) as client, pytest.raises(Uncertain):
+        client.call("lease_keep_alive", [1])
+    assert client.now_s < 1.25 * req_client.RETRY_S
 
 
 def test_frozen_node_delays_a_call_for_one_second(monkeypatch):
@@ -187,7 +199,7 @@ def test_write_that_needs_almost_a_second_succeeds(monkeypatch):
 @pytest.mark.parametrize("outage_s", range(1, 12))
 def test_frozen_node_delays_a_call_briefly_after_an_outage(monkeypatch, outage_s):
     def respond(request):
-        if len(client.requests) % 3 == 0:
+        if client._nodes.endpoints[0] == "c:1":
             return 1_000, 0, []
         wait_s = max(0, outage_s - client.now_s)
         return (

@@ -137,7 +137,11 @@ class LongPollService(Service):
         self.wake(min(request.deadline, self._check_lag_at))
 
     def _find_start_of_wait(self, request: ClientRequest) -> int:
-        """A series of short polls must notice a partition as soon as one long poll does."""
+        """A series of short polls must notice a partition as soon as one long poll does.
+
+        Every other poll waits for a whole election from its arrival. It belongs to a fleet, or to a client that has
+        come from another node, and such clients must reconnect slowly while no node has a leader.
+        """
         heartbeats = self._reads.heartbeats
         max_lag_ms = self._replica.config.election_max_ms + LAG_MARGIN_MS
         is_short = request.deadline < request.arrived_at + max_lag_ms
@@ -189,7 +193,7 @@ class LongPollService(Service):
             self._read_queue.add(request, partial(self._complete_or_park, max(after_revision, scanned_revision)))
 
     def _reject_if_lagging(self, now: int) -> None:
-        """A new poll first waits for an election too, so that clients reconnect slowly while no node has a leader."""
+        """Reject the polls whose clients have waited for longer than an election takes."""
         heartbeats = self._reads.heartbeats
         election_ms = self._replica.config.election_max_ms
         self._check_lag_at = heartbeats.confirmed_at + election_ms + LAG_MARGIN_MS

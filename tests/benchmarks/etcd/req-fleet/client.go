@@ -20,7 +20,8 @@ const (
 	responseMs       = 25
 	pollMs           = 2_000
 	maxPollMs        = 30_000
-	smallReadMs      = 12_000
+	maxSmallReadMs   = 12_000
+	searchMs         = 14_000
 	transferMs       = 300_000
 	firstCheckMs     = 50
 	checkIntervalMs  = 1_000
@@ -90,6 +91,7 @@ func (c *client) call(op string, waitMs int64, consistency any, arguments ...any
 	seen := c.seen
 	mayBeApplied := false
 	silentEndpoints := map[string]bool{}
+	isRepeated := false
 	extraMs := int64(responseMs)
 	for failureCount := 0; ; failureCount++ {
 		timeoutMs := 11*(waitMs+spreadMs)/10 + min(limitMs, attemptMs+time.Until(deadline).Milliseconds())
@@ -113,16 +115,19 @@ func (c *client) call(op string, waitMs int64, consistency any, arguments ...any
 			time.Sleep(rand.N(milliseconds(pauseMs)))
 			backoffMs = min(2*backoffMs, 750)
 			if status == silent {
+				isRepeated = isRepeated || silentEndpoints[c.endpoints[0]]
 				silentEndpoints[c.endpoints[0]] = true
 				limitMs *= 3
-			} else if status != disconnected || len(silentEndpoints) < 2 {
+			} else {
 				limitMs = firstLimitMs
 			}
 			c.moveToNext()
 
 			extraMs = responseMs
-			isTimeShort := limitMs > time.Until(deadline).Milliseconds()+attemptMs
-			if isTimeShort && c.moveToResponsiveNode(deadline, max(backoffMs, spreadMs)) {
+			isSmall := op == "lease_grant" || op == "lease_keep_alive"
+			isLastChance := 11*(waitMs+spreadMs)/10+limitMs+searchMs > time.Until(deadline).Milliseconds()
+			hasGrowthFailed := status == silent && (isRepeated || isLastChance)
+			if !isSmall && hasGrowthFailed && c.moveToHealthyNode(deadline, limitMs/3, spreadMs) {
 				extraMs = transferMs
 			}
 		}
@@ -137,14 +142,17 @@ func (c *client) moveToNext() {
 	c.isNodeOld = false
 }
 
-func (c *client) moveToResponsiveNode(deadline time.Time, pauseMs int64) bool {
-	smallRead := []any{1, "get", c.serial, attemptMs, "stale", nil, nil, nil, nil, "/no-such-key"}
-	for time.Now().Before(deadline) {
-		status, _ := c.attempt(smallRead, min(smallReadMs, time.Until(deadline).Milliseconds()))
-		if status != silent && status != disconnected {
+func (c *client) moveToHealthyNode(deadline time.Time, limitMs, spreadMs int64) bool {
+	header := []any{1, "range", c.serial, attemptMs, "linearizable", nil, nil, nil, nil}
+	smallRead := append(header, "", nil, nil, nil, false, false, false, "", "")
+	for range c.endpoints {
+		remainingMs := time.Until(deadline).Milliseconds()
+		if remainingMs < 0 {
+			break
+		}
+		if status, _ := c.attempt(smallRead, spreadMs+min(limitMs, maxSmallReadMs, remainingMs)+responseMs); status == 0 {
 			return true
 		}
-		time.Sleep(rand.N(milliseconds(pauseMs)))
 		c.moveToNext()
 	}
 	return false
