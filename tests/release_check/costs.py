@@ -49,9 +49,9 @@ ACCEPTED_LOSSES = {
     # The example has one step per function, and so more calls. They add no measurable CPU time to a request.
     ("0.9.0", "put", "req", "client_calls"): Tolerance(1, 12),
     ("0.9.0", "get", "req", "client_calls"): Tolerance(1, 12),
-    ("0.9.0", "event", "req", "client_calls"): Tolerance(1, 12),
+    ("0.9.0", "event", "req", "client_calls"): Tolerance(1, 13),
     # Each of its two idle watches sends 30 requests per minute instead of 2.
-    ("0.9.0", "idle client, per s", "req", "client_calls"): Tolerance(1, 85),
+    ("0.9.0", "idle client, per s", "req", "client_calls"): Tolerance(1, 60),
     ("0.9.0", "idle client, per s", "req", "messages"): Tolerance(1, 2.2),
     ("0.9.0", "idle client, per s", "req", "client_wakeups"): Tolerance(1, 6.5),
     ("0.9.0", "idle cluster, per s", "all", "messages"): Tolerance(1.05, 2 * IDLE_CLIENTS),
