@@ -54,7 +54,7 @@ from danube_raft.node.supervisor.supervisor import Supervisor
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import BOOTSTRAPPING, NodeView
 from danube_raft.node.system import logs
-from danube_raft.node.system.child_process import ERROR, read_request, send_message, send_request, start_child
+from danube_raft.node.system.child_process import ERROR, WARNING, read_request, send_message, send_request, start_child
 from danube_raft.node.system.container_layer import is_on_container_layer
 from danube_raft.node.system.fork_server import ForkServer
 from danube_raft.node.system.host import read_memory_limit
@@ -465,17 +465,22 @@ def main() -> int:
     """Run `serve` for an application that embeds the node (`embed/launcher.py`).
 
     The settings arrive on standard input, which closes when the application exits or stops the node.
-    A fatal error is reported on standard output.
+    Standard output reports a fatal error, or what a node that never became ready was waiting for.
     """
     reset_inherited_state()
     config = Config.from_json(read_request())
+    view = NodeView()
     try:
-        return serve(config, sys.stdin.fileno())
+        exit_code = serve(config, sys.stdin.fileno(), view)
     except errors.Fatal as error:
-        # The application reads standard output only until the node is ready.
+        # The application may never ask for the error.
         log.error("the node has exited: %s", error.message)  # noqa: TRY400 -- not a bug, so no traceback
         send_message(ERROR, (error.code, error.message))
         return error.exit_code
+
+    if not view.has_served and (wait_reason := view.wait_reason()):
+        send_message(WARNING, wait_reason)
+    return exit_code
 
 
 if __name__ == "__main__":

@@ -39,7 +39,7 @@ from danube_raft.etcd.files.bolt_pages import SHA256_BYTES
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.node.condition import Condition
 from danube_raft.node.readiness import NO_SPACE_FOR_SNAPSHOT_MESSAGE
-from danube_raft.node.system.child_process import child_command
+from danube_raft.node.system.child_process import child_command, child_environment
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.storage.snapshot_store import locate_snapshot
@@ -210,7 +210,7 @@ async def _export_and_send(file: Path, call: Rpc) -> bytes:
     command = child_command("danube_raft.etcd.api.snapshot_export", str(file), str(os.getpid()))
     pipe = asyncio.subprocess.PIPE
     exporter = await asyncio.create_subprocess_exec(
-        *command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe, limit=MAX_BATCH_BYTES
+        *command, env=child_environment(), stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe, limit=MAX_BATCH_BYTES
     )
     assert exporter.stdout is not None
 

@@ -15,8 +15,8 @@ from typing import IO
 
 from danube_raft import errors
 from danube_raft.config import Config
-from danube_raft.greenlets import find_hub, is_patched
-from danube_raft.node.system.child_process import RESULT, parse_message, send_request, start_child
+from danube_raft.greenlets import find_hub, is_patched, start_native_thread
+from danube_raft.node.system.child_process import PROGRESS, RESULT, parse_message, send_request, start_child
 
 STOP_GRACE_MS = 1_000
 """Time for the supervisor itself to exit, in addition to the `stop_timeout_ms` of its processes."""
@@ -38,19 +38,44 @@ class SupervisorProcess:
         """Unbuffered, so that it polls as readable whenever a message is pending."""
         send_request(self._process, config.to_json())
 
+    @property
+    def exit_code(self) -> int:
+        """The exit code, or the negated number of the fatal signal."""
+        assert self._process.returncode is not None, "the supervisor has exited"
+        return self._process.returncode
+
+    def reap_in_background(self) -> None:
+        """Collect the exit code as soon as the supervisor exits, so that it does not remain a zombie."""
+        # gevent's hub does that for the children of its own `Popen`.
+        if not is_patched("subprocess"):
+            start_native_thread(self._reap)
+
+    def _reap(self) -> None:
+        # The application may rely on which of its threads receive a signal.
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        self._process.wait()
+
+    def read_message(self) -> tuple[str, str]:
+        """Wait for the next message, and return its kind and text. Raises the node's error, or EOFError."""
+        if not (line := self.stdout.readline()):
+            raise EOFError
+        try:
+            kind, text = parse_message(line)
+        except (ValueError, TypeError):
+            # A debugger or a site hook may print to the standard output of every interpreter.
+            return PROGRESS, line.decode(errors="replace").strip() or "starting"
+        return kind, str(text)
+
     def read_status(self) -> str:
         """Wait for the next status line. Returns a progress message, or an empty string when the node is ready.
 
         Raises the error that prevented the node from starting.
         """
-        if not (line := self.stdout.readline()):
-            raise errors.Fatal("the node exited before it was ready: see its log for the cause")
         try:
-            kind, text = parse_message(line)
-        except (ValueError, TypeError):
-            # A debugger or a site hook may print to the standard output of every interpreter.
-            return line.decode(errors="replace").strip() or "starting"
-        return "" if kind == RESULT else str(text)
+            kind, text = self.read_message()
+        except EOFError:
+            raise errors.Fatal("the node exited before it was ready: see its log for the cause") from None
+        return "" if kind == RESULT else text
 
     def stop(self) -> None:
         """Request the node to stop, without waiting."""
@@ -67,11 +92,14 @@ class SupervisorProcess:
         self._stdin.close()
         self.stdout.close()
 
-    def wait(self) -> None:
+    def await_exit(self, timeout_s: float | None) -> bool:
+        """Wait until the supervisor has exited. False if it is still running after `timeout_s`."""
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(timeout_s)
+        return self._process.poll() is not None
+
+    def await_stop(self) -> None:
         """Wait until the node has stopped, and kill it if it takes too long."""
-        try:
-            self._process.wait((self._config.stop_timeout_ms + STOP_GRACE_MS) / 1000)
-        except subprocess.TimeoutExpired:
+        if not self.await_exit((self._config.stop_timeout_ms + STOP_GRACE_MS) / 1000):
             self._process.kill()
             self._process.wait()
-        self.stdout.close()

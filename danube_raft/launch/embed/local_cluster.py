@@ -152,7 +152,8 @@ class LocalNode:
     def wait(self) -> None:
         """Wait until the node has stopped, and kill it if that takes too long."""
         if self._supervisor is not None:
-            self._supervisor.wait()
+            self._supervisor.await_stop()
+            self._supervisor.stdout.close()
 
     @property
     def _started_supervisor(self) -> SupervisorProcess:

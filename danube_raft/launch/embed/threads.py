@@ -2,7 +2,7 @@
 
 If one thread fails, the node stops the others and records the error. No supervisor restarts them, even if only the
 state was lost (StateLost), or the node got a new ID because its disk lost votes or acknowledged entries
-(RaftStateLost). The application must start a new node.
+(RaftStateLost). The application must start the node again.
 
 This is slower than running in processes, because the node shares the GIL and the garbage collector with the
 application.
@@ -16,15 +16,13 @@ import socket
 import sys
 import threading
 import time
-from dataclasses import replace
-from pathlib import Path
 from typing import Any, cast
 
 import zmq
 
 from danube_raft.config import Config
 from danube_raft.eintr import SignalSafeContext
-from danube_raft.errors import DanubeRaftError, Fatal, RaftStateLost, Timeout
+from danube_raft.errors import DanubeRaftError, Fatal, RaftStateLost
 from danube_raft.greenlets import is_patched
 from danube_raft.launch.embed.log_queue import LogQueue
 from danube_raft.launch.start import ensure_cluster, locked_data_dir, provide_cluster_keys
@@ -32,6 +30,7 @@ from danube_raft.launch.wiring import build_handler
 from danube_raft.node.boot import Boot, next_boot, read_cluster_keys
 from danube_raft.node.handler import KV, PROCESSES, SUPERVISOR
 from danube_raft.node.rejoin import assign_new_id
+from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.transport.authenticator import check_libzmq
 from danube_raft.node.transport.local_edge import LocalEdge, close_context, inproc_address, open_context
 from danube_raft.node.transport.loop import Endpoint, Loop, drain
@@ -44,59 +43,59 @@ _HANDLER_BUILD_LOCK = threading.Lock()
 and some Python 3.11 releases fail if two threads do that concurrently."""
 
 
-class ThreadedNode:
-    """One node in threads."""
+class ThreadBackend:
+    """The `Backend` of a node in threads."""
 
     def __init__(self, config: Config) -> None:
-        self._config = replace(config, data_dir=str(Path(config.data_dir).absolute()))
-        self._key_recipients: tuple[str, ...] | None = None
-        self._threads: list[threading.Thread] = []
-        self._errors: list[BaseException] = []
-        self._stop_signal_write_socket, self._stop_signal_read_socket = socket.socketpair()
-        self._startup_finished = threading.Event()
-        self._supervisor_thread: threading.Thread | None = None
-        self._last_progress_at = 0.0
-        """When the node last made progress loading its data."""
-
-    def start(self, timeout_s: float) -> None:
-        """Start the node and wait until it serves clients.
-
-        Raises the node's error, or Timeout after `timeout_s` without progress.
-        """
         if is_patched("_thread") or (is_patched("select") and not hasattr(select, "epoll")):
             raise Fatal(
                 "cannot run a node in threads, because gevent has patched threading or select: remove threads=True"
             )
 
-        self._record_progress()
+        self._config = config
+        self._view = NodeView()
+        self._threads: list[threading.Thread] = []
+        self._errors: list[BaseException] = []
+        self._stop_signal_write_socket, self._stop_signal_read_socket = socket.socketpair()
+        self._is_ready = False
+        self._startup_finished = threading.Event()
+        self._exited = threading.Event()
+        self._last_progress_at = time.monotonic()
+        """When the node last made progress loading its data."""
         self._supervisor_thread = threading.Thread(target=self._run, name="danube-raft-supervisor", daemon=True)
         self._supervisor_thread.start()
 
+    def await_ready(self, timeout_s: float) -> bool:
         # Progress during a wait postpones the deadline, so the time is computed anew for each wait.
         while True:
             remaining_s = self._last_progress_at + timeout_s - time.monotonic()
             if self._startup_finished.wait(remaining_s):
-                break
+                return self._is_ready
             if remaining_s <= 0:
-                self.stop()
-                raise Timeout(f"the node did not become ready within {timeout_s} s")
+                raise TimeoutError
 
-        if self._errors:
-            self.stop()
-            error = self._errors[0]
-            raise error if isinstance(error, DanubeRaftError) else Fatal(f"the node failed: {error!r}")
+    def await_exit(self, timeout_s: float | None) -> bool:
+        return self._exited.wait(timeout_s)
+
+    def stop(self) -> None:
+        # Closing the socket would signal nothing while a forked child has a copy. The node closes it when it exits.
+        with contextlib.suppress(OSError):
+            self._stop_signal_write_socket.shutdown(socket.SHUT_WR)
+        has_exited = self._exited.wait(THREAD_JOIN_TIMEOUT_S)
+        assert has_exited, "the node's threads did not exit"
+        self._supervisor_thread.join(THREAD_JOIN_TIMEOUT_S)
+
+    def read_exit_error(self) -> DanubeRaftError:
+        if not self._errors:
+            return Fatal("a thread of the node exited: see its log for the cause")
+        error = self._errors[0]
+        return error if isinstance(error, DanubeRaftError) else Fatal(f"the node failed: {error!r}")
+
+    def read_wait_reason(self) -> str:
+        return self._view.wait_reason()
 
     def _record_progress(self) -> None:
         self._last_progress_at = time.monotonic()
-
-    def stop(self) -> None:
-        """Stop the node and wait until all its threads have exited. Idempotent."""
-        if self._supervisor_thread is not None:
-            self._stop_signal_write_socket.close()
-            self._supervisor_thread.join(THREAD_JOIN_TIMEOUT_S)
-            assert not self._supervisor_thread.is_alive(), "the node's threads did not exit"
-            self._supervisor_thread = None
-            self._stop_signal_read_socket.close()
 
     def _run(self) -> None:
         log_queue = LogQueue()
@@ -115,10 +114,11 @@ class ThreadedNode:
                     member_urls=(),
                     optional_node_count=0,
                     known_keys=cluster_keys,
-                    list_recipients=lambda: self._key_recipients,
+                    list_recipients=lambda: self._view.key_recipients,
+                    view=self._view,
                 ) as keys,
             ):
-                if keys is not None and ensure_cluster(self._config, data_dir, stop_descriptors, cluster_keys=keys):
+                if keys is not None and ensure_cluster(self._config, data_dir, stop_descriptors, self._view, keys):
                     self._serve(next_boot(self._config, data_dir, keys), log_queue)
                     for error in self._errors:
                         if isinstance(error, RaftStateLost) and not data_dir.is_gone():
@@ -128,6 +128,9 @@ class ThreadedNode:
             self._errors.append(error)
         finally:
             log_queue.close()
+            self._stop_signal_write_socket.close()
+            self._stop_signal_read_socket.close()
+            self._exited.set()
             self._startup_finished.set()
 
     def _serve(self, boot: Boot, log_queue: LogQueue) -> None:
@@ -173,7 +176,7 @@ class ThreadedNode:
                     if isinstance(message, Ready):
                         unready_processes.discard(message.name)
                     elif isinstance(message, KeyRecipients):
-                        self._key_recipients = message.addresses
+                        self._view.key_recipients = message.addresses
                     elif isinstance(message, StatusReport):
                         status = cast("ProcessStatus", message.status)
                         if status.get("applied_index", 0) > applied_index:
@@ -181,6 +184,7 @@ class ThreadedNode:
                             self._record_progress()
 
             if not unready_processes:
+                self._is_ready = True
                 self._startup_finished.set()
                 if sent_drops != log_queue.drops:
                     sent_drops = log_queue.drops

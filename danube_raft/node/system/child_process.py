@@ -16,6 +16,8 @@ import gc
 import json
 import os
 import selectors
+import shutil
+import site
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -38,16 +40,65 @@ owned_children: Final[WeakValueDictionary[int, object]] = WeakValueDictionary()
 # ---------------------------------------------------------------- in the parent
 
 
+def describe_missing_interpreter() -> str:
+    """Return why this program cannot start children, or an empty string if it can."""
+    # In a bundle, `sys.executable` is the application, which would ignore our arguments and run itself again.
+    if getattr(sys, "frozen", False):
+        return "this program is a frozen bundle without a Python interpreter"
+    if not sys.executable or shutil.which(sys.executable) is None:
+        return f"sys.executable = {sys.executable!r} is not a Python interpreter"
+    return ""
+
+
 def child_command(module: str, *arguments: str) -> list[str]:
-    """Return the command line of a child. `-P` keeps files in the working directory from replacing our modules."""
+    """Return the command line of a child. Raises OSError if there is no interpreter.
+
+    `-P` keeps files in the working directory from replacing our modules.
+    """
+    if reason := describe_missing_interpreter():
+        raise OSError(reason)
     return [sys.executable, "-P", "-m", module, *arguments]
+
+
+def child_environment() -> dict[str, str]:
+    """Return the environment of a child, in which it also finds the packages that only our `sys.path` lists.
+
+    The application's directories come last, so that they cannot replace a module of the interpreter's own directories.
+    """
+    entries = [Path(entry).resolve() for entry in sys.path if isinstance(entry, str) and _is_inheritable(entry)]
+    entries.sort(key=lambda entry: not _belongs_to_interpreter(entry))
+    inherited_entries = os.environ["PYTHONPATH"].split(os.pathsep) if os.environ.get("PYTHONPATH") else []
+    return os.environ | {"PYTHONPATH": os.pathsep.join(dict.fromkeys([*inherited_entries, *map(str, entries)]))}
+
+
+def _is_inheritable(entry: str) -> bool:
+    """Whether a child gets this entry of `sys.path`. It gets the working directory only if this package is there."""
+    try:
+        directory = Path(entry).resolve(strict=True)
+        if directory.samefile(os.curdir):
+            return directory == Path(errors.__file__).resolve().parents[1]
+    except OSError:
+        return False
+    return os.pathsep not in str(directory)
+
+
+def _belongs_to_interpreter(directory: Path) -> bool:
+    standard_library = Path(os.__file__).resolve().parent
+    site_dirs = [Path(entry).resolve() for entry in (*site.getsitepackages(), site.getusersitepackages())]
+    return directory.is_relative_to(standard_library) or directory in site_dirs
 
 
 def start_child(module: str, *arguments: str, responds: bool = False, **options: Any) -> subprocess.Popen[bytes]:
     """Start a child with unbuffered pipes. `options` are those of `Popen`. Raises OSError."""
     stdout = subprocess.PIPE if responds else subprocess.DEVNULL
     child = subprocess.Popen(  # noqa: S603 -- this interpreter, our own module
-        child_command(module, *arguments), bufsize=0, stdin=subprocess.PIPE, stdout=stdout, process_group=0, **options
+        child_command(module, *arguments),
+        env=child_environment(),
+        bufsize=0,
+        stdin=subprocess.PIPE,
+        stdout=stdout,
+        process_group=0,
+        **options,
     )
     owned_children[child.pid] = child
     return child

@@ -193,6 +193,9 @@ class CommandServer:
 
     def fork(self, command, streams, options):
         """Start a child of this process, and return its ID. Returns None if the command needs a new interpreter."""
+        if _is_child(command):
+            # A child's environment adds only its parent's `sys.path`, which the server does not need.
+            options = options | {"env": None}
         environment = os.environ if options.get("env") is None else options["env"]
         if release_server := self._release_servers.get(environment.get("PYTHONPATH")):
             return release_server.fork(command, streams, options)
