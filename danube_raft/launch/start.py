@@ -44,6 +44,7 @@ from danube_raft.errors import ConfigInvalid
 from danube_raft.net import bind_tcp_socket
 from danube_raft.node.boot import read_cluster_keys, read_node_keys
 from danube_raft.node.bootstrap.handler import Bootstrap
+from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.memory_budget import apply_limit_setting, fit_settings_to_memory
 from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY
 from danube_raft.node.rejoin import ensure_identity
@@ -478,7 +479,7 @@ def main() -> int:
         send_message(ERROR, (error.code, error.message))
         return error.exit_code
 
-    if not view.has_served and (wait_reason := view.wait_reason()):
+    if not view.has_served and (wait_reason := view.describe_wait(view.report(CONSENSUS))):
         send_message(WARNING, wait_reason)
     return exit_code
 

@@ -126,8 +126,7 @@ class Node:
             self._launch = lambda: ThreadBackend(thread_config)
         self._run: _Run | None = None
         """The latest run."""
-        self._launch_lock = threading.RLock()
-        """Makes other threads wait until a node that is being launched has its run."""
+        self._launch_locks: dict[int, threading.RLock] = {}
         self._stop_count = 0
 
     @property
@@ -185,6 +184,11 @@ class Node:
             raise errors.Fatal("cannot wait for the node in a forked child of the process that started it")
         return run.wait(timeout_s)
 
+    @property
+    def _launch_lock(self) -> threading.RLock:
+        """Held until a launched node has its run. Each process has its own, because a fork may copy a held lock."""
+        return self._launch_locks.setdefault(os.getpid(), threading.RLock())
+
     def _own_run(self) -> _Run | None:
         run = self._run
         return None if run is None or run.is_inherited else run
@@ -206,10 +210,8 @@ class Node:
         In a forked child, this method does not affect the parent's node.
         """
         self._stop_count += 1
-        if self._run is not None and self._run.is_inherited:
-            return
         with self._launch_lock:
-            run = self._run
+            run = self._own_run()
         if run is not None:
             run.stop()
 

@@ -11,6 +11,7 @@ application.
 from __future__ import annotations
 
 import contextlib
+import math
 import select
 import socket
 import sys
@@ -24,6 +25,7 @@ from danube_raft.config import Config
 from danube_raft.eintr import SignalSafeContext
 from danube_raft.errors import DanubeRaftError, Fatal, RaftStateLost
 from danube_raft.greenlets import is_patched
+from danube_raft.launch.embed.fork_guard import guard_against_forks
 from danube_raft.launch.embed.log_queue import LogQueue
 from danube_raft.launch.start import ensure_cluster, locked_data_dir, provide_cluster_keys
 from danube_raft.launch.wiring import build_handler
@@ -38,6 +40,7 @@ from danube_raft.wire.local import KeyRecipients, Ready, StatusReport, Stop, Sup
 from danube_raft.wire.status import ProcessStatus, SupervisorDiagnostics
 
 THREAD_JOIN_TIMEOUT_S = 10
+EXIT_POLL_INTERVAL_S = 0.05
 _HANDLER_BUILD_LOCK = threading.Lock()
 """Held while a thread imports and builds its handler. pytest rewrites the modules of a package with a plugin on import,
 and some Python 3.11 releases fail if two threads do that concurrently."""
@@ -54,12 +57,14 @@ class ThreadBackend:
 
         self._config = config
         self._view = NodeView()
+        self._status: ProcessStatus = {}
+        """The latest reports of all handlers."""
         self._threads: list[threading.Thread] = []
         self._errors: list[BaseException] = []
         self._stop_signal_write_socket, self._stop_signal_read_socket = socket.socketpair()
         self._is_ready = False
         self._startup_finished = threading.Event()
-        self._exited = threading.Event()
+        self._has_exited = False
         self._last_progress_at = time.monotonic()
         """When the node last made progress loading its data."""
         self._supervisor_thread = threading.Thread(target=self._run, name="danube-raft-supervisor", daemon=True)
@@ -75,15 +80,23 @@ class ThreadBackend:
                 raise TimeoutError
 
     def await_exit(self, timeout_s: float | None) -> bool:
-        return self._exited.wait(timeout_s)
+        # This polls, like `Popen.wait`. A signal handler that calls `stop` could deadlock on the lock of an event.
+        deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        while not self._has_exited:
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
+                return False
+            time.sleep(min(remaining_s, EXIT_POLL_INTERVAL_S))
+        return True
 
     def stop(self) -> None:
         # Closing the socket would signal nothing while a forked child has a copy. The node closes it when it exits.
         with contextlib.suppress(OSError):
             self._stop_signal_write_socket.shutdown(socket.SHUT_WR)
-        has_exited = self._exited.wait(THREAD_JOIN_TIMEOUT_S)
-        assert has_exited, "the node's threads did not exit"
         self._supervisor_thread.join(THREAD_JOIN_TIMEOUT_S)
+        # After a KeyboardInterrupt in `join`, Python 3.11 considers the thread finished.
+        has_exited = self.await_exit(THREAD_JOIN_TIMEOUT_S)
+        assert has_exited, "the node's threads did not exit"
 
     def read_exit_error(self) -> DanubeRaftError:
         if not self._errors:
@@ -92,7 +105,7 @@ class ThreadBackend:
         return error if isinstance(error, DanubeRaftError) else Fatal(f"the node failed: {error!r}")
 
     def read_wait_reason(self) -> str:
-        return self._view.wait_reason()
+        return self._view.describe_wait(self._status)
 
     def _record_progress(self) -> None:
         self._last_progress_at = time.monotonic()
@@ -106,6 +119,7 @@ class ThreadBackend:
             cluster_keys = read_cluster_keys(self._config)
             stop_descriptors = (self._stop_signal_read_socket.fileno(),)
             with (
+                guard_against_forks(self._config),
                 locked_data_dir(self._config, inheritable=False) as data_dir,
                 provide_cluster_keys(
                     self._config,
@@ -127,10 +141,12 @@ class ThreadBackend:
         except (DanubeRaftError, OSError) as error:
             self._errors.append(error)
         finally:
+            if (unexpected_error := sys.exception()) is not None:
+                self._errors.append(unexpected_error)
             log_queue.close()
             self._stop_signal_write_socket.close()
             self._stop_signal_read_socket.close()
-            self._exited.set()
+            self._has_exited = True
             self._startup_finished.set()
 
     def _serve(self, boot: Boot, log_queue: LogQueue) -> None:
@@ -179,6 +195,7 @@ class ThreadBackend:
                         self._view.key_recipients = message.addresses
                     elif isinstance(message, StatusReport):
                         status = cast("ProcessStatus", message.status)
+                        self._status = self._status | status
                         if status.get("applied_index", 0) > applied_index:
                             applied_index = status["applied_index"]
                             self._record_progress()

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from danube_raft.node.boot import Identity
 from danube_raft.node.condition import Condition
 from danube_raft.node.handler import CONSENSUS, KV
-from danube_raft.node.readiness import Reason
+from danube_raft.node.readiness import missing_member_reasons, Reason
 from danube_raft.node.system.output import OutputRelay
 from danube_raft.node.transport.loopback import LoopbackClient
 from danube_raft.wire.local import Faults
@@ -163,6 +163,10 @@ class NodeView:
             self._last_job_failure_times = self._last_job_failure_times | {"digests_failed_at_ms": wall_ms}
         process.report = report
         process.report_wall_ms = wall_ms
+
+    def describe_wait(self, status: ProcessStatus) -> str:
+        """Describe what a node that is not ready is waiting for, given the status of its core processes."""
+        return "; ".join(reason.text for reason in missing_member_reasons(status)) or self.wait_reason()
 
     def long_operations(self) -> dict[str, str]:
         """For each process, describe the long operation that keeps it from serving, with its progress."""

@@ -12,10 +12,10 @@ import pytest
 
 from danube_raft import Node, errors
 from danube_raft.config import Config
-from danube_raft.launch.embed import threads
+from danube_raft.launch.embed import processes, threads
 from danube_raft.launch.embed.launcher import SupervisorProcess
 from danube_raft.launch.embed.local_cluster import ClusterPlan, LocalNode
-from danube_raft.launch.embed.threads import ThreadedNode
+from danube_raft.launch.embed.threads import ThreadBackend
 from danube_raft.node.system.child_process import ERROR, PROGRESS, RESULT, format_message
 from danube_raft_cli.commands import cluster
 from danube_raft_cli.exit_codes import FAILED
@@ -44,14 +44,21 @@ def fake_supervisor():
         yield create
 
 
-def test_supervisor_progress_output_extends_node_startup_timeout(fake_supervisor):
-    Node._await_ready(fake_supervisor(PROGRESS_LINE, PROGRESS_LINE, READY_LINE), 0)
-    with pytest.raises(errors.Timeout, match="did not become ready"):
-        Node._await_ready(fake_supervisor(PROGRESS_LINE, PROGRESS_LINE), 0)
-    with pytest.raises(errors.PortInUse, match="taken"):
-        Node._await_ready(fake_supervisor(PROGRESS_LINE, format_message(ERROR, (errors.PortInUse.code, "taken"))), 0)
-    with pytest.raises(errors.Fatal, match="exited before it was ready"):
-        Node._await_ready(fake_supervisor(PROGRESS_LINE, has_exited=True), 0)
+def test_supervisor_progress_output_extends_node_startup_timeout(fake_supervisor, monkeypatch):
+    def launch(*lines, has_exited=False):
+        supervisor = fake_supervisor(*lines, has_exited=has_exited)
+        supervisor.reap_in_background = lambda: None
+        monkeypatch.setattr(processes, "SupervisorProcess", lambda _: supervisor)
+        return processes.ProcessBackend(Config())
+
+    assert launch(PROGRESS_LINE, PROGRESS_LINE, READY_LINE).await_ready(0)
+    with pytest.raises(TimeoutError):
+        launch(PROGRESS_LINE, PROGRESS_LINE).await_ready(0)
+    assert not launch(PROGRESS_LINE, has_exited=True).await_ready(0)
+
+    backend = launch(PROGRESS_LINE, format_message(ERROR, (errors.PortInUse.code, "taken")))
+    assert not backend.await_ready(0)
+    assert isinstance(backend.read_exit_error(), errors.PortInUse)
 
 
 @pytest.mark.parametrize("line", ["Connected to the debugger", "", "7"])
@@ -75,10 +82,10 @@ def test_cluster_start_prints_node_progress(fake_supervisor, tmp_path, capsys):
 
 def test_startup_progress_extends_startup_timeout_of_threaded_node(monkeypatch):
     """The node reports progress just before the timeout, three times."""
-    node = ThreadedNode(Config())
     now = 0
     monkeypatch.setattr(threads, "time", SimpleNamespace(monotonic=lambda: now))
-    monkeypatch.setattr(node, "_run", lambda: None)
+    monkeypatch.setattr(ThreadBackend, "_run", lambda _: None)
+    node = ThreadBackend(Config())
 
     def wait(remaining_s):
         nonlocal now
@@ -90,8 +97,8 @@ def test_startup_progress_extends_startup_timeout_of_threaded_node(monkeypatch):
         return False
 
     monkeypatch.setattr(node, "_startup_finished", SimpleNamespace(wait=wait))
-    with pytest.raises(errors.Timeout):
-        node.start(30)
+    with node._stop_signal_read_socket, node._stop_signal_write_socket, pytest.raises(TimeoutError):
+        node.await_ready(30)
     assert now == 3 * 29 + 30
 
 

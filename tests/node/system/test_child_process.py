@@ -1,12 +1,15 @@
 """The messages on the pipe from a child process."""
 
 import os
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
 
-from danube_raft.errors import DiskFull
-from danube_raft.node.system.child_process import ERROR, PROGRESS, MessageReader, format_message
+from danube_raft import Node
+from danube_raft.errors import DiskFull, Fatal
+from danube_raft.node.system.child_process import ERROR, PROGRESS, MessageReader, format_message, start_child
 
 
 def test_reader_returns_complete_messages_then_raises_error_and_end():
@@ -25,3 +28,35 @@ def test_reader_returns_complete_messages_then_raises_error_and_end():
             next(messages)
         with pytest.raises(EOFError):
             reader.read()
+
+
+def run_child(module):
+    with start_child(module, responds=True, stderr=subprocess.DEVNULL) as child:
+        return child.communicate(timeout=60)[0].decode().strip()
+
+
+def test_child_finds_modules_that_only_sys_path_lists(tmp_path, monkeypatch):
+    (tmp_path / "only_here.py").write_text("import json, zmq; print('found')")
+    for shadowed_name in ("json", "zmq"):
+        (tmp_path / f"{shadowed_name}.py").write_text("raise SystemExit")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert run_child("only_here") == "found"
+
+
+@pytest.mark.parametrize("is_absolute", [False, True])
+def test_child_does_not_import_from_working_directory(tmp_path, monkeypatch, is_absolute):
+    (tmp_path / "only_here.py").write_text("print('found')")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path if is_absolute else "")
+    assert run_child("only_here") == ""
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("frozen", True), ("executable", None), ("executable", ""), ("executable", "/missing/python")]
+)
+def test_program_without_interpreter_starts_no_child(tmp_path, monkeypatch, name, value):
+    monkeypatch.setattr(sys, name, value, raising=False)
+    with pytest.raises(OSError, match="interpreter"):
+        start_child("json")
+    with pytest.raises(Fatal, match="use threads=True"):
+        Node(data_dir=str(tmp_path)).start()
