@@ -493,6 +493,24 @@ def test_lease_rejects_ttl_below_minimum(danube_store):
         danube_store.lease(60)
 
 
+def test_float_duration_is_rejected_as_a_float(danube_store):
+    for call in (
+        lambda: danube_store.lease(ttl_ms=1500.0),
+        lambda: danube_store.lock("/locks/a", ttl_ms=1500.0),
+        lambda: danube_store.election("/leader").campaign("b1", ttl_ms=1500.0),
+        lambda: danube_store.lease_grant(ttl_ms=1500.0),
+        lambda: danube_store.put_with_ttl("/a", 1, ttl_ms=1500.0),
+        lambda: MetadataStore("127.0.0.1:1", timeout_ms=1500.0),
+    ):
+        with pytest.raises(errors.InvalidArgument, match=r"_ms must be an integer.*, not a float$"):
+            call()
+
+
+def test_lock_is_not_reentrant(danube_store):
+    with danube_store.lock("/locks/a") as held, pytest.raises(errors.Timeout, match=f"held by the key {held.key}"):
+        danube_store.lock("/locks/a", wait_ms=0).open()
+
+
 async def test_resource_closed_while_opening_stays_closed(danube_node):
     """No background task may outlive the close."""
     async with AsyncMetadataStore(danube_node.endpoint) as store:

@@ -22,6 +22,8 @@ class AsyncElection:
     def campaign(self, value: Any, *, ttl_ms: int = 30_000, wait_ms: int | None = None) -> AsyncLock:
         """Create the lock that the leader holds. To campaign, use it as a context manager or call its `open` method.
 
+        The lock is not reentrant: a second campaign waits behind the first, even in the same client.
+
         Args:
             value: Identifies this candidate to other clients, which read it with `leader`. It is encoded immediately.
             ttl_ms: TTL of the candidate's lease in milliseconds.

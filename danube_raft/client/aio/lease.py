@@ -63,6 +63,7 @@ from danube_raft.errors import (
     Timeout,
     Unauthenticated,
 )
+from danube_raft.wire.arguments import explain_float
 from danube_raft.wire.lock_keys import is_ordinary_record
 
 T = TypeVar("T")
@@ -102,7 +103,9 @@ class AsyncLease(AsyncManagedResource):
 
     def __init__(self, store: AsyncStoreBase, ttl_ms: int) -> None:
         super().__init__(store)
-        if type(ttl_ms) is not int or ttl_ms < TTL_MIN_MS:
+        if type(ttl_ms) is not int:
+            raise InvalidArgument(f"ttl_ms must be an integer{explain_float(ttl_ms)}")
+        if ttl_ms < TTL_MIN_MS:
             raise InvalidArgument(
                 f"ttl_ms = {ttl_ms!r}: expected at least {TTL_MIN_MS} milliseconds, because a shorter lease cannot be "
                 "renewed in time"
@@ -482,6 +485,8 @@ class AsyncLock(AsyncLease):
     If the lock is lost, the block is cancelled and raises `LeaseNotFound`. No other client can acquire the lock for
     another third of the TTL, unless its key was deleted or its lease revoked. A transaction conditioned on `fence` has
     no effect after the lock is lost.
+
+    The lock is not reentrant: a second lock with the same name waits behind the first, even in the same task.
     """
 
     def __init__(self, store: AsyncStoreBase, name: str, ttl_ms: int, wait_ms: int | None, value: Any) -> None:

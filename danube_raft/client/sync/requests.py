@@ -36,6 +36,7 @@ from danube_raft.errors import (
     NoConnection,
 )
 from danube_raft.net import describe_dns_failures
+from danube_raft.wire.arguments import explain_float
 from danube_raft.wire.client import LINEARIZABLE, SESSION, STALE, needs_deduplication_serial, validate_before_sending
 from danube_raft.wire.cluster_operations import LeadershipPollOp, MembersOp
 from danube_raft.wire.key_operations import RangeOp
@@ -59,7 +60,9 @@ class StoreBase:
         key_file: str | Path | None = None,
     ) -> None:
         if type(timeout_ms) is not int or not 1 <= timeout_ms <= MAX_TIMEOUT_MS:
-            raise InvalidArgument(f"timeout_ms must be an integer from 1 to {MAX_TIMEOUT_MS}")
+            raise InvalidArgument(
+                f"timeout_ms must be an integer from 1 to {MAX_TIMEOUT_MS}{explain_float(timeout_ms)}"
+            )
         # Validate the consistency level now, rather than at the first read.
         validate_before_sending("status", (), timeout_ms, consistency)
 

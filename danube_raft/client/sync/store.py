@@ -770,6 +770,8 @@ class MetadataStore(StoreBase):
     def lock(self, name: str, *, ttl_ms: int = 30_000, wait_ms: int | None = None, value: Any = None) -> Lock:
         """Create a distributed lock. To acquire it, use it as a context manager or call its `open` method.
 
+        The lock is not reentrant: a second lock with the same name waits behind the first, even in the same client.
+
         Args:
             name: Name of the lock, which is the prefix of its keys.
             ttl_ms: TTL of the lock's lease in milliseconds. If the holder crashes, other clients wait up to this long.
