@@ -210,7 +210,12 @@ async def _export_and_send(file: Path, call: Rpc) -> bytes:
     command = child_command("danube_raft.etcd.api.snapshot_export", str(file), str(os.getpid()))
     pipe = asyncio.subprocess.PIPE
     exporter = await asyncio.create_subprocess_exec(
-        *command, env=child_environment(), stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe, limit=MAX_BATCH_BYTES
+        *command,
+        env=child_environment(),
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=pipe,
+        stderr=pipe,
+        limit=MAX_BATCH_BYTES,
     )
     assert exporter.stdout is not None
 

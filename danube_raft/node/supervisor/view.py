@@ -12,7 +12,7 @@ from typing import NamedTuple
 from danube_raft.node.boot import Identity
 from danube_raft.node.condition import Condition
 from danube_raft.node.handler import CONSENSUS, KV
-from danube_raft.node.readiness import missing_member_reasons, Reason
+from danube_raft.node.readiness import Reason, missing_member_reasons
 from danube_raft.node.system.output import OutputRelay
 from danube_raft.node.transport.loopback import LoopbackClient
 from danube_raft.wire.local import Faults

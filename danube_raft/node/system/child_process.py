@@ -74,8 +74,9 @@ def child_environment() -> dict[str, str]:
 def _is_inheritable(entry: str) -> bool:
     """Whether a child gets this entry of `sys.path`. It gets the working directory only if this package is there."""
     try:
-        directory = Path(entry).resolve(strict=True)
-        if directory.samefile(os.curdir):
+        directory = Path(entry).resolve()
+        # An entry within a zip file does not exist as a path.
+        if directory.exists() and directory.samefile(os.curdir):
             return directory == Path(errors.__file__).resolve().parents[1]
     except OSError:
         return False
