@@ -54,7 +54,9 @@ IMPURE_MODULES = {
 PROCESS_PACKAGES = ("node/kv_server", "node/consensus", "node/log_writer", "node/supervisor", "node/bootstrap")
 """These packages never import each other, and the etcd process imports none of them. They exchange the messages of
 `wire/local.py`."""
-WIRING_MODULES = {"launch/start.py", "launch/swap_check.py", "launch/wiring.py", "launch/process.py"}
+WIRING_MODULES = {
+    "launch/start.py", "launch/swap_check.py", "launch/wiring.py", "launch/process.py", "launch/embed/threads.py",
+}  # fmt: skip
 """Only these modules assemble the processes, so only they may import the packages of several."""
 CONTEXT_OWNERS = {
     "etcd/api/flow/node_socket.py",

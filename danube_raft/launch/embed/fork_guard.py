@@ -11,20 +11,16 @@ from __future__ import annotations
 
 import _socket  # gevent patches `socket`
 import os
-import posix  # gevent defers `os.close` to a hub
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
-
-import zmq
 
 from danube_raft.config import WILDCARD_HOSTS, Config, split_listen_address
 from danube_raft.errors import Fatal
 from danube_raft.node.transport.client_port import resolve_listen_address
-from danube_raft.storage.data_dir import locate_store
 
-RELEASE_TIMEOUT_MS = 2_000
+RELEASE_TIMEOUT_S = 2.0
 """How long a stopping node waits for a new child to release its copies. A fork by native code never does."""
 
 
@@ -32,14 +28,15 @@ class _Resources(NamedTuple):
     """What one node holds exclusively."""
 
     data_dir: Path
-    lock_path: Path
+    real_data_dir: Path
+    """Without symbolic links, as /proc shows it."""
     listen_addresses: list[tuple[str, int]]
 
     def includes(self, fd: int) -> bool:
         """Whether the descriptor is the node's lock, one of its listeners, or a connection that it has accepted."""
         target = Path(f"/proc/self/fd/{fd}").readlink()
         if not target.name.startswith("socket:"):
-            return target == self.lock_path
+            return target.name == "lock" and target.is_relative_to(self.real_data_dir)
 
         match _read_local_address(fd):
             case str(path):
@@ -49,28 +46,27 @@ class _Resources(NamedTuple):
         return False
 
 
-_resources_by_pipe: dict[int, _Resources] = {}
-"""The nodes of this process, by the write end of a pipe. A child gives up that end after all other copies."""
+_resources_by_sentinel: dict[int, _Resources] = {}
+"""The nodes of this process. A sentinel is one end of a socket pair, which a child releases after all other copies."""
 
 
 @contextmanager
 def guard_against_forks(config: Config) -> Iterator[None]:
     """Cover the life of a node. After the block, no forked child holds any of its resources."""
-    lock_path = locate_store(config.data_dir).resolve() / "lock"
-    resources = _Resources(Path(config.data_dir), lock_path, list(_resolve_listen_addresses(config)))
-    read_fd, write_fd = os.pipe()
-    _resources_by_pipe[write_fd] = resources
-    try:
-        yield
-    finally:
-        # This closes the write end without freeing its number, which a concurrent fork may still replace.
-        os.dup2(read_fd, write_fd, inheritable=False)
-        del _resources_by_pipe[write_fd]
-        poller = zmq.Poller()
-        poller.register(read_fd, zmq.POLLIN)
-        poller.poll(RELEASE_TIMEOUT_MS)
-        for fd in (read_fd, write_fd):
-            posix.close(fd)
+    data_dir = Path(config.data_dir)
+    resources = _Resources(data_dir, data_dir.resolve(), list(_resolve_listen_addresses(config)))
+    observer, sentinel = _socket.socketpair()
+    with closing(observer), closing(sentinel):
+        _resources_by_sentinel[sentinel.fileno()] = resources
+        try:
+            yield
+        finally:
+            # This closes the sentinel without freeing its number, which a concurrent fork may still replace.
+            os.dup2(observer.fileno(), sentinel.fileno(), inheritable=False)
+            del _resources_by_sentinel[sentinel.fileno()]
+            observer.settimeout(RELEASE_TIMEOUT_S)
+            with suppress(TimeoutError):
+                observer.recv(1)
 
 
 def _resolve_listen_addresses(config: Config) -> Iterator[tuple[str, int]]:
@@ -105,19 +101,19 @@ def _read_local_address(fd: int) -> object:
 
 
 def _release_in_child() -> None:
-    if not _resources_by_pipe:
+    if not _resources_by_sentinel:
         return
     node_fds = []
     with suppress(OSError):
         for entry in list(Path("/proc/self/fd").iterdir()):
             fd = int(entry.name)
             with suppress(OSError):
-                if any(resources.includes(fd) for resources in _resources_by_pipe.values()):
+                if any(resources.includes(fd) for resources in _resources_by_sentinel.values()):
                     node_fds.append(fd)
         with Path(os.devnull).open("rb", buffering=0) as null:
-            for fd in (*node_fds, *_resources_by_pipe):
+            for fd in (*node_fds, *_resources_by_sentinel):
                 os.dup2(null.fileno(), fd, inheritable=False)
-    _resources_by_pipe.clear()
+    _resources_by_sentinel.clear()
 
 
 os.register_at_fork(after_in_child=_release_in_child)
