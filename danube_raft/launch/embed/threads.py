@@ -46,6 +46,20 @@ _HANDLER_BUILD_LOCK = threading.Lock()
 and some Python 3.11 releases fail if two threads do that concurrently."""
 
 
+def _stop_handler(thread: threading.Thread, edge: LocalEdge) -> None:
+    """Ask a handler to stop, and wait for its thread. The request is repeated until a new handler has connected."""
+    deadline = time.monotonic() + THREAD_JOIN_TIMEOUT_S
+    while thread.is_alive() and time.monotonic() < deadline:
+        try:
+            edge.send([Stop()])
+        except Fatal:
+            thread.join(EXIT_POLL_INTERVAL_S)
+            # The edge can send only after it has received a message.
+            list(drain(edge))
+        else:
+            thread.join(THREAD_JOIN_TIMEOUT_S)
+
+
 class ThreadBackend:
     """The `Backend` of a node in threads."""
 
@@ -167,10 +181,7 @@ class ThreadBackend:
         self._monitor(edges, log_queue)
 
         for name, thread in zip(reversed(PROCESSES), reversed(self._threads), strict=True):
-            # A thread that has exited cannot receive the message, but the others must still be stopped.
-            with contextlib.suppress(Fatal):
-                edges[name].send([Stop()])
-            thread.join(THREAD_JOIN_TIMEOUT_S)
+            _stop_handler(thread, edges[name])
         for edge in edges.values():
             edge.close()
         close_context(context)
