@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Error, Result};
 use std::path::{Path, PathBuf};
 
-use resume::{resume, Checkpoint, Claim, DirEntry, Host, Owners, ResumedWal, Topic};
+use resume::{delete_leftover_cursors, resume, Checkpoint, Claim, DirEntry, Host, Owners, ResumedWal, Topic};
 
 /// A frame is a line `OFFSET MESSAGE`. Each message, and each corrupt line, is unique.
 fn parse_frame(line: &str) -> Option<(u64, u64)> {
@@ -32,10 +32,13 @@ struct State {
     files: BTreeMap<PathBuf, File>,
     owners: Option<Owners>,
     cursor: Option<u64>,
+    is_deleted: bool,
     last_export: String,
     steps_left: Option<u64>,
     /// Replaces the owners during the next write of a cursor, as another broker can.
     concurrent_owners: Option<Option<Owners>>,
+    /// Another broker creates the topic, and saves this cursor, just before the next listing of the cursors.
+    concurrent_cursor: Option<u64>,
     warnings: String,
 }
 
@@ -142,9 +145,12 @@ impl Host for Memory {
     }
 
     fn cursors(&self) -> Result<Vec<(String, u64)>> {
-        Ok(Vec::from_iter(
-            self.step()?.cursor.map(|offset| ("reader".into(), offset)),
-        ))
+        let mut state = self.step()?;
+        if let Some(cursor) = state.concurrent_cursor.take() {
+            state.is_deleted = false;
+            state.cursor = Some(cursor);
+        }
+        Ok(Vec::from_iter(state.cursor.map(|offset| ("reader".into(), offset))))
     }
 
     fn set_cursor(&self, _: &str, next_offset: u64) -> Result<()> {
@@ -152,6 +158,15 @@ impl Host for Memory {
         state.cursor = Some(next_offset);
         state.owners = state.concurrent_owners.take().unwrap_or(state.owners);
         Ok(())
+    }
+
+    fn delete_cursor(&self, _: &str) -> Result<()> {
+        self.step()?.cursor = None;
+        Ok(())
+    }
+
+    fn is_topic_created(&self) -> Result<bool> {
+        Ok(!self.step()?.is_deleted)
     }
 
     fn warn(&self, message: &str) {
@@ -170,9 +185,11 @@ struct Model {
     next_offset: u64,
     claim: Option<Claim>,
     has_late_claims: bool,
-    /// The broker that has appended without a committed claim, and its first offset.
+    /// The broker that has appended without a committed claim, and the offset of its first new message.
     unclaimed: Option<(usize, u64)>,
     required_offset: Option<u64>,
+    /// The messages that the next load replays from a write buffer.
+    replay: Vec<u64>,
     last_export: Option<(u64, u64)>,
     /// The offsets and messages that each broker must serve from its files: no more, and no fewer.
     expected: [Vec<(u64, u64)>; 2],
@@ -267,9 +284,10 @@ impl Model {
         }
     }
 
-    fn produce(&mut self) {
+    /// Starts or retries the claim, as an append does. The offset is the first that has no message yet.
+    fn attempt_claim(&mut self, new_offset: u64) {
         if let Some(claim) = self.claim {
-            let (_, first_offset) = *self.unclaimed.get_or_insert((self.broker, self.next_offset));
+            let (_, first_offset) = *self.unclaimed.get_or_insert((self.broker, new_offset));
             assert_eq!(
                 claim.max_cursor, first_offset,
                 "a subscription starts at a wrong offset"
@@ -281,6 +299,23 @@ impl Model {
                 Err(_) => self.host = attempt,
             }
         }
+    }
+
+    fn append_replay(&mut self) {
+        self.attempt_claim(self.next_offset + self.replay.len() as u64);
+        for message in std::mem::take(&mut self.replay) {
+            let now = self.tick();
+            let mut file = self.file(&self.checkpoint.active_name);
+            file.text += &format!("{} {message}\n", self.next_offset);
+            file.modified_at = now;
+            drop(file);
+            self.expected[self.broker].push((self.next_offset, message));
+            self.next_offset += 1;
+        }
+    }
+
+    fn produce(&mut self) {
+        self.attempt_claim(self.next_offset);
         if self.claim.is_none() {
             assert!(
                 self.host.state().cursor <= Some(self.next_offset),
@@ -320,6 +355,7 @@ impl Model {
             first_file_name: "wal.log".into(),
             checkpoint: checkpoint_file.and_then(|file| file.checkpoint),
             required_offset: self.required_offset,
+            replay_len: self.replay.len() as u64,
             last_export: self.last_export,
         };
         let wal = resume(host, &topic, self.tick())?;
@@ -380,6 +416,9 @@ impl Model {
         if first_offset.is_some() {
             self.expected[1 - self.broker].clear();
         }
+        if !self.replay.is_empty() {
+            self.append_replay();
+        }
         let mut state = self.host.state();
         assert!(
             state.cursor >= cursor.min(unclaimed_offset.or(Some(self.next_offset))),
@@ -416,7 +455,7 @@ impl Model {
 
     /// Stops the broker in a random way.
     fn stop(&mut self) {
-        match self.random(12) {
+        match self.random(13) {
             0 => self.append_line(&self.checkpoint.active_name.clone(), "torn"),
             1 => {
                 self.file("wal.ckpt").checkpoint = None;
@@ -425,13 +464,31 @@ impl Model {
             2 => self.start_without_files(),
             3 | 4 => self.broker = 1 - self.broker,
             5 => self.unload(),
-            6 => self.delete_topic(),
+            6 => self.recreate_topic(),
             7 => self.run_old_broker(),
             8 => self.restore_metadata(),
             9 if !self.has_exports => self.corrupt_rotated_file(),
             10 if !self.has_exports => self.restart_without_patch(),
+            11 => self.fail_over_with_write_buffer(),
             _ => {}
         }
+    }
+
+    /// Danube replays the messages after the last export, if the next broker has no files.
+    fn fail_over_with_write_buffer(&mut self) {
+        self.produce();
+        self.finish_claim();
+        let exported_end = self.last_export.map_or(0, |export| export.0);
+        let mut frames = self.expected[self.broker].clone();
+        frames.retain(|frame| frame.0 >= exported_end);
+        // The buffer can lack the last messages, even if a consumer has read them.
+        let len = 1 + self.random(frames.len() as u64 + 2) as usize;
+        frames.truncate(len);
+        self.required_offset = Some(frames[0].0);
+        self.replay = frames.iter().map(|frame| frame.1).collect();
+        self.broker = self.random(2) as usize;
+        self.host.remove_dir(&self.dir());
+        self.expected[self.broker].clear();
     }
 
     fn start_without_files(&mut self) {
@@ -464,13 +521,19 @@ impl Model {
         }
     }
 
-    /// The files remain, as they do on a broker that is down.
-    fn delete_topic(&mut self) {
+    /// The files remain, as they do on a broker that is down, or that the topic has left.
+    fn recreate_topic(&mut self) {
         self.broker = self.random(2) as usize;
         self.host.state().owners = None;
         self.check_obsolete_claim(self.claim);
-        let mut state = self.host.state();
-        (self.unclaimed, state.cursor, self.last_export, self.expected) = Default::default();
+        (self.unclaimed, self.last_export, self.expected) = Default::default();
+        self.host.state().is_deleted = true;
+        // Danube deletes the cursor, but writes it back if the topic's broker is running.
+        if self.random(2) == 0 {
+            self.host.state().cursor = None;
+        }
+        self.create_topic();
+        let state = self.host.state();
         // A directory without an ID looks like an old topic without subscriptions, so its offsets continue. No message
         // is delivered from it, because a new subscription starts at the end.
         if !state.files.contains_key(&self.dir().join("wal.id")) {
@@ -489,6 +552,29 @@ impl Model {
                     .collect();
             }
         }
+    }
+
+    /// Retries the creation after a failure at each step. On a copy of the host, another creator is faster.
+    fn create_topic(&mut self) {
+        let host = self.host.clone();
+        host.state().concurrent_cursor = Some(0);
+        delete_leftover_cursors(&host).unwrap();
+        let state = host.state();
+        assert!(
+            state.is_deleted || state.cursor == Some(0),
+            "the slower creator deletes a new cursor"
+        );
+
+        for steps in 0.. {
+            self.host.state().steps_left = Some(steps);
+            let is_complete = delete_leftover_cursors(&self.host).is_ok();
+            let steps_left = self.host.state().steps_left.take();
+            assert_eq!(steps_left.is_some(), is_complete, "an error is ignored");
+            if is_complete {
+                break;
+            }
+        }
+        self.host.state().is_deleted = false;
     }
 
     fn restore_metadata(&mut self) {

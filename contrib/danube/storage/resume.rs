@@ -12,6 +12,11 @@
 //! - A cursor beyond the first unclaimed offset may be from the previous history, so it counts as that offset.
 //! - Nothing is exported or sealed, because the next broker would take those offsets for the previous writer's.
 //!
+//! A *replay* from Danube's write buffer restores messages under their offsets, so a cursor within it is valid.
+//!
+//! A topic without owners is new, unless it has cursors: then it is from before the IDs, and its files continue it. So
+//! a topic must be created without the cursors of a deleted topic of the same name.
+//!
 //! This module uses none of Danube's types, so that danube-raft can test it against a model.
 
 use std::io::Result;
@@ -42,6 +47,9 @@ pub trait Host {
     /// Returns each subscription with the next offset that it reads.
     fn cursors(&self) -> Result<Vec<(String, u64)>>;
     fn set_cursor(&self, subscription: &str, next_offset: u64) -> Result<()>;
+    fn delete_cursor(&self, subscription: &str) -> Result<()>;
+    /// Returns whether a broker can load the topic. The result includes the latest writes of all brokers.
+    fn is_topic_created(&self) -> Result<bool>;
     fn warn(&self, message: &str);
 }
 
@@ -77,6 +85,8 @@ pub struct Topic {
     pub checkpoint: Option<Checkpoint>,
     /// The next offset, if an unload or a write buffer dictates it.
     pub required_offset: Option<u64>,
+    /// The number of messages that Danube appends from a write buffer before any new message.
+    pub replay_len: u64,
     /// The offset after the last exported segment, and that segment's size. A segment is a copy of one file.
     pub last_export: Option<(u64, u64)>,
 }
@@ -126,6 +136,18 @@ impl Claim {
         }
         update_owners(host, Some(self.id), self.id).map(|()| true)
     }
+}
+
+/// Must succeed before a topic is created, because Danube writes a deleted topic's cursors back as it closes the topic.
+pub fn delete_leftover_cursors(host: &impl Host) -> Result<()> {
+    for (subscription, _) in host.cursors()? {
+        // If a simultaneous creator was faster, it has deleted the leftovers, and every cursor is new.
+        if host.is_topic_created()? {
+            break;
+        }
+        host.delete_cursor(&subscription)?;
+    }
+    Ok(())
 }
 
 /// Prepares the topic's directory for a new file. After an error, the topic must not be served, and a retry is safe.
@@ -209,7 +231,8 @@ pub fn resume(host: &impl Host, topic: &Topic, now: u64) -> Result<ResumedWal> {
     let exported_end = topic.last_export.map(|(end, _)| end);
     let next_offset = local_end.max(exported_end).max(topic.required_offset).unwrap_or(0);
     let first_unclaimed_file = files.first().filter(|_| is_loader && writer != Some(id));
-    let max_cursor = first_unclaimed_file.map_or(next_offset, |file| file.offsets.start);
+    let replay_end = next_offset + topic.replay_len;
+    let max_cursor = first_unclaimed_file.map_or(replay_end, |file| file.offsets.start);
     let mut claim = Some(Claim { id, max_cursor });
     if let Some(claim) = claim.take_if(|_| !files.is_empty() || writer == Some(id)) {
         // A read may not yet show the loader that was just written.

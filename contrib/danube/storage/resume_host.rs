@@ -2,11 +2,12 @@
 
 use std::fs::{self, File};
 use std::io::{Error, Result};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use danube_core::metadata::MetaOptions;
+use danube_core::metadata::{MetaOptions, MetadataStore};
 use danube_core::storage::PersistentStorageError;
 use serde_json::{json, Value};
 use tokio::runtime::Handle;
@@ -17,7 +18,7 @@ use crate::checkpoint::{CheckpointStore, WalCheckpoint};
 use crate::durable_store::{segment_object_path, DurableStore};
 use crate::frames::decode_next_frame;
 use crate::metadata::StorageMetadata;
-use crate::resume::{resume, Checkpoint, Claim, DirEntry, Host, Owners, Topic};
+use crate::resume::{self, resume, Checkpoint, Claim, DirEntry, Host, Owners, Topic};
 use crate::wal::WalConfig;
 
 /// Covers the first message's producer and broker.
@@ -25,21 +26,38 @@ const EXPORT_HEAD_BYTES: usize = 4096;
 /// Appends wait this long for a claim, counted from the first append.
 const MAX_CLAIM_WAIT: Duration = Duration::from_secs(1);
 const CLAIM_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// During an outage, a claim occupies one of Tokio's 512 blocking threads, which also write the WALs.
-static CLAIM_THREADS: Semaphore = Semaphore::const_new(128);
+/// During an outage, a write to the store occupies one of Tokio's 512 blocking threads, which also write the WALs.
+static STORE_THREADS: Semaphore = Semaphore::const_new(128);
 
 type StorageResult<T> = std::result::Result<T, PersistentStorageError>;
 
+/// Deletes the cursors that a deleted topic has left, unless the topic has been created again.
+pub async fn delete_leftover_cursors(store: Arc<dyn MetadataStore>, topic_name: &str) -> StorageResult<()> {
+    let host = Broker {
+        // Cursors are not below the prefix of the storage metadata.
+        metadata: StorageMetadata::new(store, String::new()),
+        last_export: None,
+        topic_key: format!("/topics/{}", topic_name.trim_start_matches('/')),
+    };
+    let permit = STORE_THREADS.acquire().await;
+    host.run("delete the leftover cursors", move |host| {
+        // The job holds the permit, because it continues if the client disconnects.
+        let _permit = permit;
+        resume::delete_leftover_cursors(host)
+    })
+    .await
+}
+
 /// Points the configuration and the checkpoint to a new file, and returns the offset of the next message.
 ///
-/// `replay_offset` is the offset at which Danube replays a write buffer.
+/// `replay` holds the offsets that Danube replays from a write buffer.
 pub(crate) async fn resume_wal(
     config: &mut WalConfig,
     checkpoints: &CheckpointStore,
     metadata: &StorageMetadata,
     export_store: Option<Arc<dyn DurableStore>>,
     topic_path: &str,
-    replay_offset: Option<u64>,
+    replay: Option<Range<u64>>,
 ) -> StorageResult<(u64, Option<PendingClaim>)> {
     let dir = config.dir.clone().expect("a WAL with a checkpoint has a directory");
     // Danube has read both already, but treats a failed read as "no data".
@@ -49,11 +67,13 @@ pub(crate) async fn resume_wal(
         .filter(|state| state.sealed);
     let exports = metadata.get_segment_descriptors(topic_path).await?;
     let last_export = exports.iter().max_by_key(|export| export.end_offset);
+    let replay_offset = replay.as_ref().map(|offsets| offsets.start);
     let topic = Topic {
         dir: dir.clone(),
         first_file_name: config.file_name.clone().unwrap_or("wal.log".into()),
         checkpoint: checkpoints.get_wal().await.and_then(convert_checkpoint),
         required_offset: replay_offset.or(seal.map(|state| state.last_committed_offset + 1)),
+        replay_len: replay.map_or(0, |offsets| offsets.end - offsets.start),
         last_export: last_export.map(|export| (export.end_offset + 1, export.size)),
     };
     let host = Broker {
@@ -62,7 +82,9 @@ pub(crate) async fn resume_wal(
         topic_key: format!("/topics/{topic_path}"),
     };
     let wal = host
-        .run(move |host| resume(host, &topic, to_nanos(SystemTime::now())))
+        .run("resume the WAL", move |host| {
+            resume(host, &topic, to_nanos(SystemTime::now()))
+        })
         .await?;
 
     let files = wal.files.iter();
@@ -155,24 +177,38 @@ struct Broker {
 
 impl Broker {
     /// Runs a job on a thread that may block.
-    async fn run<T: Send + 'static>(&self, job: impl FnOnce(&Self) -> Result<T> + Send + 'static) -> StorageResult<T> {
+    async fn run<T: Send + 'static>(
+        &self,
+        operation: &str,
+        job: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> StorageResult<T> {
         let host = self.clone();
         let result = tokio::task::spawn_blocking(move || job(&host)).await;
-        let describe = |error| format!("cannot resume the WAL of {}: {error}", self.topic_key);
+        let describe = |error| format!("cannot {operation} of {}: {error}", self.topic_key);
         result
             .unwrap_or_else(|panic| Err(panic.into()))
             .map_err(|error| PersistentStorageError::Io(describe(error)))
     }
 
     async fn commit_with_retries(&self, claim: Claim) -> bool {
-        let _permit = CLAIM_THREADS.acquire().await;
+        let _permit = STORE_THREADS.acquire().await;
         loop {
-            match self.run(move |host| claim.commit(host)).await {
+            match self.run("claim the WAL", move |host| claim.commit(host)).await {
                 Ok(is_committed) => return is_committed,
                 Err(error) => self.warn(&format!("retrying to record this broker as the writer: {error}")),
             }
             sleep(CLAIM_RETRY_DELAY).await;
         }
+    }
+
+    fn get(&self, key: &str) -> Result<Option<Value>> {
+        let request = self.metadata.store().get(key, MetaOptions::None);
+        Handle::current().block_on(request).map_err(Error::other)
+    }
+
+    fn delete(&self, key: &str) -> Result<()> {
+        let request = self.metadata.store().delete(key);
+        Handle::current().block_on(request).map_err(Error::other)
     }
 
     fn put(&self, key: &str, value: Value) -> Result<()> {
@@ -248,9 +284,7 @@ impl Host for Broker {
     }
 
     fn owners(&self) -> Result<Option<Owners>> {
-        let key = format!("{}/wal", self.topic_key);
-        let request = self.metadata.store().get(&key, MetaOptions::None);
-        let value = Handle::current().block_on(request).map_err(Error::other)?;
+        let value = self.get(&format!("{}/wal", self.topic_key))?;
         let ids = value.map(serde_json::from_value).transpose()?;
         Ok(ids.map(|(writer, loader)| Owners { writer, loader }))
     }
@@ -276,6 +310,17 @@ impl Host for Broker {
 
     fn set_cursor(&self, subscription: &str, next_offset: u64) -> Result<()> {
         self.put(&format!("{subscription}/cursor"), next_offset.wrapping_sub(1).into())
+    }
+
+    fn delete_cursor(&self, subscription: &str) -> Result<()> {
+        self.delete(&format!("{subscription}/cursor"))
+    }
+
+    fn is_topic_created(&self) -> Result<bool> {
+        // Reads can be stale until the broker writes, so this deletes a key that never exists.
+        self.delete(&format!("{}/subscriptions", self.topic_key))?;
+        // Danube loads no topic without a dispatch strategy.
+        Ok(self.get(&format!("{}/delivery", self.topic_key))?.is_some())
     }
 
     fn warn(&self, message: &str) {
