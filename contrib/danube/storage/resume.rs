@@ -140,6 +140,10 @@ impl Claim {
 
 /// Must succeed before a topic is created, because Danube writes a deleted topic's cursors back as it closes the topic.
 pub fn delete_leftover_cursors(host: &impl Host) -> Result<()> {
+    // This also keeps the list from being stale.
+    if host.is_topic_created()? {
+        return Ok(());
+    }
     for (subscription, _) in host.cursors()? {
         // If a simultaneous creator was faster, it has deleted the leftovers, and every cursor is new.
         if host.is_topic_created()? {

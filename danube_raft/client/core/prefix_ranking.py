@@ -9,7 +9,6 @@ Groups account for every byte. Where too many prefixes share a parent, the small
 
 from __future__ import annotations
 
-import operator
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -53,7 +52,7 @@ class PrefixRanking:
     """The `limit` largest prefixes of the rows so far, and their groups."""
 
     def __init__(self, limit: int) -> None:
-        self._limit = operator.index(max(limit, 0))
+        self._limit = max(limit, 0)
         self._incomplete: list[_Size] = []
         self._unranked: list[_Size] = []
         self._largest: list[_Size] = []
