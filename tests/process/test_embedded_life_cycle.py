@@ -5,9 +5,12 @@ The model has two facts: whether the node is running, and the cause of its last 
 
 import asyncio
 import os
+import pickle
 import random
 import signal
 import socket
+import subprocess
+import sys
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
@@ -96,6 +99,9 @@ class Scenario:
         self.write_count = 0
 
     def start(self):
+        if self.is_running and self.threads:
+            assert self.node.start() is self.node
+            return
         if self.is_running:
             with pytest.raises(AssertionError, match="already started"):
                 self.node.start()
@@ -238,6 +244,43 @@ def test_forked_child_keeps_the_applications_sockets(tmp_path):
         socket.setdefaulttimeout(WAIT_S)
         assert fork(lambda: (same_port.getsockname(), client.getsockname()), cleanup)
         assert os.get_blocking(client.fileno())
+
+
+def test_forked_child_keeps_the_applications_files_in_the_data_directory(tmp_path):
+    with ExitStack() as cleanup, embedded_node(tmp_path / "data"):
+        (tmp_path / "data" / "app").mkdir()
+        lock = cleanup.enter_context((tmp_path / "data" / "app" / "lock").open("wb", buffering=0))
+        listener = cleanup.enter_context(socket.socket(socket.AF_UNIX))
+        listener.bind(str(tmp_path / "data" / "s"))
+        assert fork(lambda: (listener.getsockname(), lock.write(b"child")), cleanup)
+        assert Path(lock.name).read_bytes() == b"child"
+
+
+FINALIZING_PROGRAM = """
+import sys
+from danube_raft import Node
+
+def serve():
+    with Node(data_dir=sys.argv[1], client_listen=sys.argv[2], raft_listen=sys.argv[3]):
+        yield
+
+unfinished = serve()
+next(unfinished)
+"""
+
+
+def test_node_stops_while_the_interpreter_shuts_down(tmp_path):
+    config = create_cluster(tmp_path, threads=False)[0].config
+    arguments = tmp_path / "single", config.client_listen, config.raft_listen
+    subprocess.run([sys.executable, "-c", FINALIZING_PROGRAM, *arguments], timeout=WAIT_S, check=True)
+
+
+def test_stopped_node_can_be_copied(tmp_path):
+    node = create_cluster(tmp_path, threads=False)[0]
+    with pytest.raises(errors.Timeout):
+        node.start(0)
+    duplicate = pickle.loads(pickle.dumps(node))
+    assert (duplicate.config, duplicate.wait(0)) == (node.config, None)
 
 
 @both_modes

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from danube_raft.config import WILDCARD_HOSTS, Config, split_listen_address
+from danube_raft.config.addresses import local_socket_path
 from danube_raft.errors import Fatal
 from danube_raft.node.transport.client_port import resolve_listen_address
 
@@ -27,20 +28,20 @@ RELEASE_TIMEOUT_S = 2.0
 class _Resources(NamedTuple):
     """What one node holds exclusively."""
 
-    data_dir: Path
-    real_data_dir: Path
+    lock_path: Path
     """Without symbolic links, as /proc shows it."""
+    socket_path: Path
     listen_addresses: list[tuple[str, int]]
 
     def includes(self, fd: int) -> bool:
         """Whether the descriptor is the node's lock, one of its listeners, or a connection that it has accepted."""
         target = Path(f"/proc/self/fd/{fd}").readlink()
         if not target.name.startswith("socket:"):
-            return target.name == "lock" and target.is_relative_to(self.real_data_dir)
+            return target == self.lock_path
 
         match _read_local_address(fd):
             case str(path):
-                return Path(path).is_relative_to(self.data_dir)
+                return Path(path) == self.socket_path
             case (str(ip), int(port), *_):
                 return any((_bare_ip(host), port) in self.listen_addresses for host in (ip, *WILDCARD_HOSTS))
         return False
@@ -53,8 +54,11 @@ _resources_by_sentinel: dict[int, _Resources] = {}
 @contextmanager
 def guard_against_forks(config: Config) -> Iterator[None]:
     """Cover the life of a node. After the block, no forked child holds any of its resources."""
-    data_dir = Path(config.data_dir)
-    resources = _Resources(data_dir, data_dir.resolve(), list(_resolve_listen_addresses(config)))
+    resources = _Resources(
+        lock_path=Path(config.data_dir).resolve() / "lock",
+        socket_path=local_socket_path(config.data_dir),
+        listen_addresses=list(_resolve_listen_addresses(config)),
+    )
     observer, sentinel = _socket.socketpair()
     with closing(observer), closing(sentinel):
         _resources_by_sentinel[sentinel.fileno()] = resources

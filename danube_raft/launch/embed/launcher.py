@@ -18,6 +18,7 @@ from danube_raft.config import Config
 from danube_raft.greenlets import find_hub, is_patched, start_native_thread
 from danube_raft.node.system.child_process import PROGRESS, RESULT, parse_message, send_request, start_child
 
+LONG_WAIT_S = 3_600
 STOP_GRACE_MS = 1_000
 """Time for the supervisor itself to exit, in addition to the `stop_timeout_ms` of its processes."""
 
@@ -53,7 +54,10 @@ class SupervisorProcess:
     def _reap(self) -> None:
         # The application may rely on which of its threads receive a signal.
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        self._process.wait()
+        # `Popen.wait` would hold a lock, which a finalizer that stops the node could never get during the shutdown.
+        with contextlib.suppress(ChildProcessError):
+            os.waitid(os.P_PID, self._process.pid, os.WEXITED | os.WNOWAIT)
+        self._process.poll()
 
     def read_message(self) -> tuple[str, str]:
         """Wait for the next message, and return its kind and text. Raises the node's error, or EOFError."""
@@ -94,8 +98,13 @@ class SupervisorProcess:
 
     def await_exit(self, timeout_s: float | None) -> bool:
         """Wait until the supervisor has exited. False if it is still running after `timeout_s`."""
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            self._process.wait(timeout_s)
+        if timeout_s is None:
+            # Without a timeout, `Popen.wait` holds a lock, which a signal handler that stops the node would need.
+            while not self.await_exit(LONG_WAIT_S):
+                pass
+        elif timeout_s > 0:  # gevent's hub runs signal handlers, and cannot wait at all
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.wait(timeout_s)
         return self._process.poll() is not None
 
     def await_stop(self) -> None:

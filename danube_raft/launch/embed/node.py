@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
@@ -116,18 +115,18 @@ class Node:
                 problems.add(f"{name} requires a separate process: remove threads=True")
         problems.raise_if_any()
 
-        self._launch: Callable[[], Backend] = lambda: ProcessBackend(self.config)
+        self._thread_config: Config | None = None
         if threads:
-            # Imported lazily, because it requires Linux and clients import this module on every platform.
-            from danube_raft.launch.embed.threads import ThreadBackend  # noqa: PLC0415
-
             # The threads share the application's working directory, which may change.
-            thread_config = replace(self.config, data_dir=str(Path(self.config.data_dir).absolute()))
-            self._launch = lambda: ThreadBackend(thread_config)
+            self._thread_config = replace(self.config, data_dir=str(Path(self.config.data_dir).absolute()))
         self._run: _Run | None = None
         """The latest run."""
         self._launch_locks: dict[int, threading.RLock] = {}
         self._stop_count = 0
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy has the settings, but does not share a run."""
+        return vars(self) | {"_run": None, "_launch_locks": {}}
 
     @property
     def endpoint(self) -> str:
@@ -146,12 +145,14 @@ class Node:
         Raises:
             Timeout: The node did not become ready in time. The message names the peers that it was waiting for.
             Fatal: The node failed to start, for example with `PortInUse` or `DataDirInUse`, or `stop` was called.
-            AssertionError: The node is already started.
+            AssertionError: The node is already started. With `threads=True`, the call has no effect instead.
         """
         stop_count = self._stop_count
         with self._launch_lock:
             if previous_run := self._own_run():
                 if previous_run.is_active:
+                    if self._thread_config is not None:
+                        return self
                     raise AssertionError("the node is already started")
                 previous_run.stop()
             run = _Run(self._launch())
@@ -162,6 +163,14 @@ class Node:
             run.stop()
         run.await_ready(timeout_s)
         return self
+
+    def _launch(self) -> Backend:
+        if self._thread_config is None:
+            return ProcessBackend(self.config)
+        # Imported lazily, because it requires Linux and clients import this module on every platform.
+        from danube_raft.launch.embed.threads import ThreadBackend  # noqa: PLC0415
+
+        return ThreadBackend(self._thread_config)
 
     def wait(self, timeout_s: float | None = None) -> errors.DanubeRaftError | None:
         """Wait until the node has ended, and return the cause. Any number of threads may call this method.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import selectors
 import signal
+import sys
 import threading
 from contextlib import suppress
 
@@ -29,6 +30,7 @@ class ProcessBackend:
         """Reentrant, because a signal handler may stop the node while its thread is reading."""
         self._is_starting = True
         """While true, `await_ready` needs the output to stay open."""
+        self._was_ready = False
         self._error: errors.DanubeRaftError | None = None
         self._wait_reason = ""
 
@@ -56,7 +58,14 @@ class ProcessBackend:
                 self._supervisor.stdout.close()
 
     def read_exit_error(self) -> errors.DanubeRaftError:
-        return self._error or errors.Fatal(f"the node {_describe_exit(self._supervisor.exit_code)}")
+        if self._error is not None:
+            return self._error
+        exit_code = self._supervisor.exit_code
+        message = f"the node {_describe_exit(exit_code)}"
+        if exit_code >= 0 and not self._was_ready:
+            # Under uWSGI, for example, it is the server.
+            message += f". If {sys.executable} cannot run Python modules, use threads=True"
+        return errors.Fatal(message)
 
     def read_wait_reason(self) -> str:
         return self._wait_reason
@@ -74,6 +83,7 @@ class ProcessBackend:
                     self._error = error
                     return False
                 if kind == RESULT:
+                    self._was_ready = True
                     return True
                 if kind == WARNING:
                     self._wait_reason = text

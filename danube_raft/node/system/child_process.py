@@ -33,6 +33,9 @@ WARNING: Final = "warning"
 RESULT: Final = "result"
 ERROR: Final = "error"
 
+MAX_VARIABLE_BYTES = 130_000
+"""Linux starts no program with an environment variable of 128 KiB."""
+
 owned_children: Final[WeakValueDictionary[int, object]] = WeakValueDictionary()
 """By process ID, the objects that will read the exit status of a child (`orphans.py`)."""
 
@@ -43,7 +46,7 @@ owned_children: Final[WeakValueDictionary[int, object]] = WeakValueDictionary()
 def describe_missing_interpreter() -> str:
     """Return why this program cannot start children, or an empty string if it can."""
     # In a bundle, `sys.executable` is the application, which would ignore our arguments and run itself again.
-    if getattr(sys, "frozen", False):
+    if getattr(sys, "frozen", False) and not Path(sys.executable or "").name.startswith("python"):
         return "this program is a frozen bundle without a Python interpreter"
     if not sys.executable or shutil.which(sys.executable) is None:
         return f"sys.executable = {sys.executable!r} is not a Python interpreter"
@@ -68,7 +71,10 @@ def child_environment() -> dict[str, str]:
     entries = [Path(entry).resolve() for entry in sys.path if isinstance(entry, str) and _is_inheritable(entry)]
     entries.sort(key=lambda entry: not _belongs_to_interpreter(entry))
     inherited_entries = os.environ["PYTHONPATH"].split(os.pathsep) if os.environ.get("PYTHONPATH") else []
-    return os.environ | {"PYTHONPATH": os.pathsep.join(dict.fromkeys([*inherited_entries, *map(str, entries)]))}
+    python_path = os.pathsep.join(dict.fromkeys([*inherited_entries, *map(str, entries)]))
+    if len(os.fsencode(python_path)) > MAX_VARIABLE_BYTES:
+        return dict(os.environ)
+    return os.environ | {"PYTHONPATH": python_path}
 
 
 def _is_inheritable(entry: str) -> bool:

@@ -9,6 +9,7 @@ import pytest
 
 from danube_raft import Node
 from danube_raft.errors import DiskFull, Fatal
+from danube_raft.node.system import child_process
 from danube_raft.node.system.child_process import ERROR, PROGRESS, MessageReader, format_message, start_child
 
 
@@ -51,11 +52,23 @@ def test_child_does_not_import_from_working_directory(tmp_path, monkeypatch, is_
     assert run_child("only_here") == ""
 
 
+def test_child_starts_with_a_very_long_sys_path(monkeypatch):
+    monkeypatch.setattr(sys, "path", [*sys.path, *(f"/{number:0200}" for number in range(1_000))])
+    assert "Beautiful" in run_child("this")
+
+
+def test_executable_that_is_not_python_is_named(tmp_path, monkeypatch):
+    monkeypatch.setattr(child_process, "child_command", lambda *_: ["false"])
+    with pytest.raises(Fatal, match=r"exited with code 1.* cannot run Python modules, use threads=True"):
+        Node(data_dir=str(tmp_path)).start()
+
+
 @pytest.mark.parametrize(
-    ("name", "value"), [("frozen", True), ("executable", None), ("executable", ""), ("executable", "/missing/python")]
+    ("is_frozen", "executable"), [(True, "/bin/true"), (False, None), (False, ""), (False, "/missing/python")]
 )
-def test_program_without_interpreter_starts_no_child(tmp_path, monkeypatch, name, value):
-    monkeypatch.setattr(sys, name, value, raising=False)
+def test_program_without_interpreter_starts_no_child(tmp_path, monkeypatch, is_frozen, executable):
+    monkeypatch.setattr(sys, "frozen", is_frozen, raising=False)
+    monkeypatch.setattr(sys, "executable", executable)
     with pytest.raises(OSError, match="interpreter"):
         start_child("json")
     with pytest.raises(Fatal, match="use threads=True"):
