@@ -13,3 +13,8 @@ FSYNC_STUCK_MS = 5_000
 """`doctor` does not count a voter towards the quorum if its fsync has taken this long."""
 AMPLE_SPACE_FACTOR = 16
 """Disk space is ample from this multiple of the space that the node requires."""
+
+
+def required_disk_bytes(low_space_bytes: int, snapshot_bytes: int) -> int:
+    """The free disk space below which a node rejects writes that need more space."""
+    return max(low_space_bytes, 2 * snapshot_bytes)

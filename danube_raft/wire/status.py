@@ -417,8 +417,12 @@ OUT_OF_MEMORY = "out_of_memory"
 """The code of a restart for lack of memory, and the `details` of the node's rejections until it restarts."""
 KILLED = "killed"
 """The code of any other restart of a process that exited with SIGKILL."""
+NO_SPACE = "no_space"
+"""The code of a backup that failed for lack of disk space."""
+PYTHON_REPLACED = "python_replaced"
+"""The code of a backup that failed because the node's Python is no longer installed."""
 OTHER_CAUSE = "other"
-"""The code of all other elections and restarts. A reader treats an unknown code like this code."""
+"""The code of all other elections, restarts and failed backups. A reader treats an unknown code like this code."""
 
 
 class ConsensusDiagnostics(TypedDict, total=False):
@@ -457,6 +461,14 @@ class BackupStatus(TypedDict, total=False):
     """Number of this cluster's backups that are dated in the future, according to the node's clock."""
     backup_error: str
     """Why the last backup or its retention failed; empty if both succeeded."""
+    backup_error_code: str
+    """The cause of `backup_error`: `no_space`, `python_replaced`, or else `other`; empty if there is no error."""
+    backup_keep: int
+    """The configured number of backups to retain."""
+    backup_keep_max: int | None
+    """The highest `backup_keep` for which `backup_dir` has space, at the latest backup's size; None if unknown."""
+    backup_on_data_volume: bool
+    """Whether `backup_dir` shares its free space with the data directory; false before the first backup."""
     backup_retention_failed: bool
     """Whether `backup_error` concerns only the deletion of old backups."""
 

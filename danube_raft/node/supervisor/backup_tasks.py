@@ -15,21 +15,31 @@ import sys
 import time
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 from danube_raft.backup.catalog import BackupFile, backup_name, find_backups, unfinished_name
 from danube_raft.backup.encryption import AgeKey, read_recipients
+from danube_raft.backup.integrity import Verdict
 from danube_raft.backup.location import ProgressCallback
-from danube_raft.backup.retention import delete_expired_files
+from danube_raft.backup.retention import delete_expired_files, verify_kept_backups
 from danube_raft.backup.transfer import open_location, read_snapshot_chunks, store_verified
+from danube_raft.backup.volume import BackupVolume
+from danube_raft.config.values import is_url
 from danube_raft.errors import DanubeRaftError
 from danube_raft.node.system.child_process import ERROR, PROGRESS, RESULT, prepare_child, read_request, send_message
 from danube_raft.storage.files import convert_os_errors
+from danube_raft.wire.status import BackupStatus
 
 
 class BackupTasks:
     """The work on the backups of one cluster. Arguments and results are JSON values."""
 
-    def __init__(self, backup_dir: str, recipients_file: str, on_progress: ProgressCallback) -> None:
+    def __init__(
+        self, backup_dir: str, recipients_file: str, data_dir: str, low_space_bytes: int, on_progress: ProgressCallback
+    ) -> None:
+        self._backup_dir = backup_dir
+        self._data_dir = data_dir
+        self._low_space_bytes = low_space_bytes
         self._location = open_location(backup_dir, on_progress)
         self._recipients_file = recipients_file
         self._on_progress = on_progress
@@ -37,12 +47,32 @@ class BackupTasks:
     def _read_recipients(self) -> list[AgeKey]:
         return read_recipients(Path(self._recipients_file)) if self._recipients_file else []
 
+    def _find_volume(self, snapshot_bytes: int) -> BackupVolume | None:
+        if is_url(self._backup_dir):
+            return None
+        return BackupVolume(Path(self._backup_dir), Path(self._data_dir), self._low_space_bytes, snapshot_bytes)
+
     def check_settings(self) -> None:
         """Validate the settings without accessing the location."""
         self._read_recipients()
 
     def list_backups(self, cluster_id: int) -> list[BackupFile]:
         return find_backups(self._location.list_files(), time.time(), cluster_id)
+
+    def measure_space(self, cluster_id: int, backup_bytes: int) -> BackupStatus:
+        """Report how many backups of this size fit; nothing for S3."""
+        volume = self._find_volume(backup_bytes)
+        if volume is None:
+            return {}
+        stored_bytes = sum(backup.size_bytes for backup in self.list_backups(cluster_id))
+        return {"backup_keep_max": volume.max_keep_count(stored_bytes), "backup_on_data_volume": volume.holds_data_dir}
+
+    def check_space(self, cluster_id: int, node_id: int, snapshot_bytes: int, keep_count: int) -> None:
+        """Raise DiskFull if a backup of this size would take space that the node needs."""
+        if volume := self._find_volume(snapshot_bytes):
+            # The next backup replaces this node's leftover, so its space counts as free.
+            self._location.delete(unfinished_name(cluster_id, node_id))
+            volume.check_space(replaces_backup=len(self.list_backups(cluster_id)) >= keep_count)
 
     def store_backup(
         self, cluster_id: int, node_id: int, started_at: float, snapshot_path: str, sha256: str
@@ -53,14 +83,24 @@ class BackupTasks:
         path = Path(snapshot_path)
         with convert_os_errors(path, "read"):
             snapshot_bytes = path.stat().st_size
-        with closing(read_snapshot_chunks(path, bytes.fromhex(sha256), recipients)) as chunks:
+        volume = self._find_volume(snapshot_bytes)
+        with closing(read_snapshot_chunks(path, bytes.fromhex(sha256), recipients)) as source:
+            chunks = volume.guard_reserve(source) if volume else source
             checksum = store_verified(
                 self._location, chunks, name, unfinished_name(cluster_id, node_id), snapshot_bytes
             )
         return name, self._location.address(name), *checksum
 
-    def apply_retention(self, cluster_id: int, new_name: str, keep_count: int) -> None:
-        delete_expired_files(self._location, cluster_id, new_name, keep_count, self._on_progress)
+    def verify_backups(
+        self, cluster_id: int, newest_name: str, keep_count: int, verdict_rows: dict[str, Any]
+    ) -> tuple[dict[str, Verdict], list[str]]:
+        known_verdicts = {name: Verdict(*row) for name, row in verdict_rows.items()}
+        return verify_kept_backups(self._location, cluster_id, newest_name, keep_count, known_verdicts)
+
+    def apply_retention(
+        self, cluster_id: int, newest_name: str, keep_count: int, is_intact_by_name: dict[str, bool | None]
+    ) -> None:
+        delete_expired_files(self._location, cluster_id, newest_name, keep_count, is_intact_by_name, self._on_progress)
 
 
 def _send(kind: str = PROGRESS, value: object = "") -> None:
@@ -77,11 +117,12 @@ def main() -> None:
     prepare_child("danube-backup", os.getppid())
     # A service manager signals all processes of the node. The supervisor then stops this process.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    backup_dir, recipients_file = read_request()
+    backup_dir, recipients_file, data_dir, low_space_bytes = read_request()
     while True:
         method, *arguments = read_request()
         try:
-            _send(RESULT, getattr(BackupTasks(backup_dir, recipients_file, _send), method)(*arguments))
+            tasks = BackupTasks(backup_dir, recipients_file, data_dir, low_space_bytes, _send)
+            _send(RESULT, getattr(tasks, method)(*arguments))
         except DanubeRaftError as error:
             _send(ERROR, (error.code, error.message))
 

@@ -14,8 +14,9 @@ from typing import Any
 
 from danube_raft.config import Config
 from danube_raft.config.values import is_url
-from danube_raft.errors import ConfigInvalid, DanubeRaftError
+from danube_raft.errors import ConfigInvalid, DanubeRaftError, InvalidArgument
 from danube_raft.node.system.child_process import RESULT, MessageReader, send_request, start_child
+from danube_raft.node.system.interpreter import describe_replaced_python
 from danube_raft.node.system.output import child_stderr_fd
 
 WORKER_MODULE = "danube_raft.node.supervisor.backup_tasks"
@@ -26,11 +27,19 @@ EXIT_WAIT_S = 0.5
 """How long a worker may take to delete its unfinished file before it is killed."""
 
 
+class PythonReplaced(DanubeRaftError):
+    """The worker cannot run, because the node's Python is no longer installed."""
+
+
+class _WorkerFailed(DanubeRaftError):
+    """The worker did not start, or has terminated."""
+
+
 class BackupWorker:
     """Sends requests to the worker process. Not thread-safe."""
 
     def __init__(self, config: Config) -> None:
-        self._settings = [config.backup_dir, config.backup_recipients_file]
+        self._settings = [config.backup_dir, config.backup_recipients_file, config.data_dir, config.low_space_bytes]
         self._process: subprocess.Popen[bytes] | None = None
 
     def call(self, *request: object, on_poll: Callable[[bool], None] = lambda _: None) -> Any:
@@ -38,11 +47,20 @@ class BackupWorker:
 
         `on_poll` is called regularly, with whether the worker has made progress. After any error, call `close`.
         """
+        try:
+            return self._call(request, on_poll)
+        except (_WorkerFailed, InvalidArgument) as error:
+            # Another Python fails when it imports a compiled module. For an extra, that raises InvalidArgument.
+            if change := describe_replaced_python():
+                raise PythonReplaced(f"{change}; {error.message}") from None
+            raise
+
+    def _call(self, request: object, on_poll: Callable[[bool], None]) -> Any:
         if self._process is None:
             try:
                 self._process = start_child(WORKER_MODULE, responds=True, stderr=child_stderr_fd())
             except OSError as error:
-                raise DanubeRaftError(f"cannot start the backup process: {error.strerror or error}") from None
+                raise _WorkerFailed(f"cannot start the backup process: {error.strerror or error}") from None
             send_request(self._process, self._settings)
         send_request(self._process, request)
         return _await_result(self._process, on_poll)
@@ -76,7 +94,7 @@ def _await_result(process: subprocess.Popen[bytes], on_poll: Callable[[bool], No
         except EOFError:
             code = process.wait()
             cause = f"killed by signal {-code}" if code < 0 else f"exit code {code}"
-            raise DanubeRaftError(f"the backup process terminated: {cause}") from None
+            raise _WorkerFailed(f"the backup process terminated: {cause}") from None
 
         if messages:
             progress_at = time.monotonic()

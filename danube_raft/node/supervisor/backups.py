@@ -7,8 +7,9 @@
   is full, overloaded or at feature level 1, a node takes its backup without the lease. The members then start in
   different seconds, so that none replaces the backup of another.
 - A backup contains every write that was acknowledged before the backup started.
-- Old backups are deleted only after the new backup has been verified. A failed retention is reported and retried
-  like a failed backup.
+- Retention follows each verified backup. If it fails, it is reported and retried like a failed backup. It also
+  precedes each backup, so that a lowered `backup_keep` frees a full volume. `backup/catalog.py` has its invariant.
+- A backup fails rather than take disk space that the node needs for writes (`backup/volume.py`).
 - An unexpected exception counts as a failed backup, and the schedule continues.
 - An object that a failed backup of this node has left in S3 does not count as a backup.
 - The thread is a client of its own node, and only the child process accesses `backup_dir`. A location that hangs or
@@ -26,10 +27,11 @@ from typing import Any, Unpack
 
 from danube_raft import errors
 from danube_raft.backup.catalog import BackupFile
+from danube_raft.backup.integrity import Verdict
 from danube_raft.backup.snapshot_poll import SnapshotPoll
 from danube_raft.config import Config
 from danube_raft.node.handler import CONSENSUS, KV
-from danube_raft.node.supervisor.backup_worker import BackupWorker
+from danube_raft.node.supervisor.backup_worker import BackupWorker, PythonReplaced
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
 from danube_raft.storage.snapshot_file import SnapshotMeta
@@ -41,7 +43,7 @@ from danube_raft.wire.declarations import Operation, ResultT
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.lease_operations import LeaseGrantOp, LeaseKeepAliveOp, LeaseRevokeOp
 from danube_raft.wire.limits import BACKUP_LEASE_ID
-from danube_raft.wire.status import BackupStatus
+from danube_raft.wire.status import NO_SPACE, OTHER_CAUSE, PYTHON_REPLACED, BackupStatus
 
 LEASE_TTL_MS = 60_000
 """The TTL of the backup lease: how long the other nodes wait if a node dies during a backup."""
@@ -76,6 +78,10 @@ class BackupScheduler:
         """The times in the names of this node's failed backups that may exist."""
         self._pending_retention_name = ""
         """The new backup for which retention has yet to succeed; empty if there is none."""
+        self._latest_name = ""
+        """The highest-ranking backup in the last listing; empty if there was none."""
+        self._verdicts: dict[str, Verdict] = {}
+        """By name, the backups that this node has verified. They are kept here, because the worker exits."""
         self._closing = threading.Event()
         self._renew_lease_at: float | None = None
         """When to renew the lease; None if this node does not hold it."""
@@ -85,6 +91,10 @@ class BackupScheduler:
             backup_bytes=0,
             backups_failed=0,
             backup_error="",
+            backup_error_code="",
+            backup_keep=config.backup_keep,
+            backup_keep_max=None,
+            backup_on_data_volume=False,
             backup_retention_failed=False,
         )
         self._thread = threading.Thread(target=self._run, name="danube-raft-backups", daemon=True)
@@ -128,7 +138,7 @@ class BackupScheduler:
             return min(LEASE_RETRY_DELAY_S, self._interval_s / 4)
         except errors.DanubeRaftError as error:
             log.warning("backup failed: %s", error.message)
-            return self._record_failure(error.message)
+            return self._record_failure(error.message, _classify_failure(error))
 
         try:
             self._apply_pending_retention()
@@ -137,15 +147,16 @@ class BackupScheduler:
             message = f"cannot delete old backups: {error.message}"
             log.warning("%s", message)
             return self._record_failure(message, is_retention=True)
-        self._update_status(backup_error="", backup_retention_failed=False)
+        self._update_status(backup_error="", backup_error_code="", backup_retention_failed=False)
         return min(delay_s, MAX_CHECK_INTERVAL_S)
 
-    def _record_failure(self, message: str, *, is_retention: bool = False) -> float:
+    def _record_failure(self, message: str, code: str = OTHER_CAUSE, *, is_retention: bool = False) -> float:
         """Report a failure in the status and the metrics. Returns the delay in seconds until the retry."""
         self._worker.close()
         self._update_status(
             backups_failed=self._view.backup["backups_failed"] + 1,
             backup_error=message,
+            backup_error_code=code,
             backup_retention_failed=is_retention,
         )
         # A name has whole seconds. An earlier retry would replace the leftover, and could leave a copy of it.
@@ -163,9 +174,28 @@ class BackupScheduler:
             backup_bytes=latest.size_bytes if latest else 0,
             backups_future_dated=sum(backup.is_future_dated for backup in backups),
         )
+        self._latest_name = backups[-1].name if backups else ""
+        if latest:
+            self._report_space(latest.size_bytes)
+
         until_due_s = latest_backup_at + self._interval_s - time.time()
         until_allowed_s = self._earliest_backup_at - time.monotonic()
         return max(0.0, until_due_s, until_allowed_s)
+
+    def _report_space(self, backup_bytes: int) -> None:
+        """Report how many backups fit, and log a warning when `backup_keep` no longer does."""
+        was_short = self._is_space_short()
+        self._update_status(**self._call_worker("measure_space", backup_bytes))
+        if self._is_space_short() and not was_short:
+            log.warning(
+                "backup_dir %s has space to retain %d backups, but backup_keep is %d: backups fail when that space is "
+                "used. Lower backup_keep, or provide more space.",
+                self._config.backup_dir, self._view.backup["backup_keep_max"], self._config.backup_keep,
+            )  # fmt: skip
+
+    def _is_space_short(self) -> bool:
+        max_keep_count = self._view.backup.get("backup_keep_max")
+        return max_keep_count is not None and max_keep_count < self._config.backup_keep
 
     # ---------------------------------------------------------------- the node
 
@@ -234,7 +264,12 @@ class BackupScheduler:
 
     def _take_backup(self, started_at: float) -> None:
         started_at_monotonic = time.monotonic() - max(0.0, time.time() - started_at)
+        self._try_retention()
+        # The snapshot takes disk space too, so none is taken for a backup that cannot fit.
+        report = self._view.report(KV)
+        self._check_space(min(report.get("snapshot_bytes", 0), report.get("state_bytes", 0)))
         meta = self._take_snapshot()
+        self._check_space(meta.size)
         snapshot_dir = locate_store(self._config.data_dir) / SNAPSHOTS_DIR
         snapshot_path = locate_snapshot(snapshot_dir, meta, self._request(StatusOp()).status)
 
@@ -252,14 +287,44 @@ class BackupScheduler:
             extra={"fields": {"file": address, "index": meta.index, "size_bytes": size_bytes, "file_sha256": sha256}},
         )  # fmt: skip
         self._update_status(backup_at_ms=int(started_at) * 1_000, backup_bytes=size_bytes)
+        self._verdicts[name] = Verdict(is_intact=True, size_bytes=size_bytes, modified_at=None, sha256=sha256)
         self._pending_retention_name = name
+
+    def _check_space(self, snapshot_bytes: int) -> None:
+        self._call_worker("check_space", self._view.identity.node_id, snapshot_bytes, self._config.backup_keep)
+
+    def _try_retention(self) -> None:
+        """Apply retention before a backup. A failure must not prevent that backup."""
+        try:
+            self._apply_retention(self._latest_name)
+        except errors.DanubeRaftError as error:
+            log.warning("cannot delete old backups: %s", error.message)
+            self._worker.close()
 
     def _apply_pending_retention(self) -> None:
         if self._pending_retention_name:
-            # An unverified object must not displace a verified backup.
-            keep_count = self._config.backup_keep + len(self._unverified_start_times)
-            self._call_worker("apply_retention", self._pending_retention_name, keep_count)
+            self._apply_retention(self._pending_retention_name)
             self._pending_retention_name = ""
+
+    def _apply_retention(self, newest_name: str) -> None:
+        # An unverified object that is encrypted may pass for intact, and must not displace a verified backup.
+        keep_count = self._config.backup_keep + len(self._unverified_start_times)
+        verdict_rows, warnings = self._call_worker("verify_backups", newest_name, keep_count, self._verdicts)
+        self._verdicts = {name: Verdict(*row) for name, row in verdict_rows.items()}
+        for warning in warnings:
+            log.warning("%s", warning)
+
+        is_intact_by_name = {name: verdict.is_intact for name, verdict in self._verdicts.items()}
+        self._call_worker("apply_retention", newest_name, keep_count, is_intact_by_name)
+
+
+def _classify_failure(error: errors.DanubeRaftError) -> str:
+    """Return the `backup_error_code` of a failed backup."""
+    if isinstance(error, errors.DiskFull):
+        return NO_SPACE
+    if isinstance(error, PythonReplaced):
+        return PYTHON_REPLACED
+    return OTHER_CAUSE
 
 
 def schedule_backups(config: Config, view: NodeView) -> AbstractContextManager[object]:

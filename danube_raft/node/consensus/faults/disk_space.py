@@ -22,7 +22,7 @@ from __future__ import annotations
 import logging
 
 from danube_raft.config import MIB
-from danube_raft.config.thresholds import AMPLE_SPACE_FACTOR
+from danube_raft.config.thresholds import AMPLE_SPACE_FACTOR, required_disk_bytes
 from danube_raft.node.condition import FULL_DISK, LOW_SPACE
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.histogram import Samples
@@ -82,7 +82,7 @@ class DiskSpace(Collaborator):
 
     def record_free_space(self, free_bytes: int) -> None:
         self.free_bytes = free_bytes
-        required_bytes = max(self._state.config.low_space_bytes, 2 * self.last_snapshot_bytes)
+        required_bytes = required_disk_bytes(self._state.config.low_space_bytes, self.last_snapshot_bytes)
         is_ample = free_bytes >= AMPLE_SPACE_FACTOR * required_bytes
         spare_bytes = max(0, free_bytes - required_bytes)
         self._free_and_spare_bytes = (-1, -1) if is_ample else (free_bytes, spare_bytes)
