@@ -90,6 +90,9 @@ from danube_raft.wire.permissions import READ
 from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, MOD_REVISION, VALUE, VERSION
 from danube_raft.wire.transactions import MIN_LARGE_TXN_BYTES, TxnOp, TxnResult, reporting_validation_progress
 
+WORK_PER_ENTRY = 4
+"""Reading, delivering and decoding an entry at a start takes about as long as applying this many commands."""
+
 
 class Machine(ReplicatedState):
     """The replicated state, and the commands that change it."""
@@ -99,6 +102,8 @@ class Machine(ReplicatedState):
 
     def __init__(self) -> None:
         super().__init__()
+        self.applied_work = 0
+        """The cost of replaying what this object has applied, in commands. It is not part of the replicated state."""
         self._origin_node_id = 0
         self._current_session_id: SessionId = NO_SESSION
         """The session of the current command."""
@@ -118,6 +123,7 @@ class Machine(ReplicatedState):
         assert entry.index == self.applied_index + 1, (entry.index, self.applied_index)
         self.applied_index = entry.index
         self.applied_term = entry.term
+        self.applied_work += WORK_PER_ENTRY
         self.cluster_ms = max(self.cluster_ms, entry.stamp_ms)
         self.wall_ms = entry.wall_ms
         self._origin_node_id = entry.origin[ORIGIN_NODE_ID]
@@ -172,6 +178,7 @@ class Machine(ReplicatedState):
         self._audited_revision = revision
 
     def _apply_command(self, command: Command | None) -> Result:
+        self.applied_work += 1
         if command is None:
             return rejection_result(InvalidArgument(), self.history.revision)
         op_name, session, request_serial, low_water_field = command[:ARGUMENTS]
@@ -362,6 +369,7 @@ class Machine(ReplicatedState):
         txn_draft = TxnDraft(self.history, self.feature_level, self.wall_ms, self.new_counter_value, self.lock_index)
         succeeded = txn_draft.evaluate_conditions(op.compare)
         steps = op.then if succeeded else op.else_
+        self.applied_work += len(op.compare) + len(steps)
         if txn_steps_consume_quota(steps):
             self._check_space()
         results = txn_draft.execute_steps(steps)

@@ -21,6 +21,8 @@ from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES, LARGE_ENTRY_BYTES, Entr
 
 MAX_READ_ENTRIES = 16_384
 """Bounds the CPU time of a read of small entries."""
+CACHED_ENTRY_OVERHEAD_BYTES = 480
+"""The memory of a cached entry besides its payload: two tuples, their integers, a bytes header and a dict slot."""
 
 
 class EntrySize(NamedTuple):
@@ -123,7 +125,7 @@ class Log:
             self.last_term = term
         self.last_index = index
         self._cache[index] = entry
-        self._cache_bytes += len(entry.payload) + ENTRY_OVERHEAD_BYTES
+        self._cache_bytes += len(entry.payload) + CACHED_ENTRY_OVERHEAD_BYTES
 
     def truncate(self, first_index: int) -> None:
         """Drop the entries from `first_index` on."""
@@ -132,7 +134,7 @@ class Log:
             self._term_first_indexes.pop()
             self._terms.pop()
         for index in range(max(first_index, self.first_cached_index), self.last_index + 1):
-            self._cache_bytes -= len(self._cache.pop(index).payload) + ENTRY_OVERHEAD_BYTES
+            self._cache_bytes -= len(self._cache.pop(index).payload) + CACHED_ENTRY_OVERHEAD_BYTES
         self.first_cached_index = min(self.first_cached_index, first_index)
         self.last_index = first_index - 1
         self.last_term = self._terms[-1]
@@ -145,7 +147,7 @@ class Log:
         self._term_first_indexes[:term_list_index] = [index]
         self._terms[:term_list_index] = [self._terms[term_list_index - 1]]
         for purged_entry_index in range(self.first_cached_index, index + 1):
-            self._cache_bytes -= len(self._cache.pop(purged_entry_index).payload) + ENTRY_OVERHEAD_BYTES
+            self._cache_bytes -= len(self._cache.pop(purged_entry_index).payload) + CACHED_ENTRY_OVERHEAD_BYTES
         self.first_cached_index = max(self.first_cached_index, index + 1)
         self.purged_index = index
 
@@ -167,8 +169,10 @@ class Log:
         One large entry may exceed the limit until it is delivered, because reading it back takes several copies.
         """
         while self._cache_bytes > self._cache_max_bytes and self.first_cached_index <= durable_index:
-            size = len(self._cache[self.first_cached_index].payload) + ENTRY_OVERHEAD_BYTES
-            is_awaited = size > LARGE_ENTRY_BYTES and self.first_cached_index > delivered_index
+            payload_bytes = len(self._cache[self.first_cached_index].payload)
+            size = payload_bytes + CACHED_ENTRY_OVERHEAD_BYTES
+            is_large = payload_bytes + ENTRY_OVERHEAD_BYTES > LARGE_ENTRY_BYTES
+            is_awaited = is_large and self.first_cached_index > delivered_index
             if is_awaited and self._cache_bytes - size <= self._cache_max_bytes:
                 return
             del self._cache[self.first_cached_index]

@@ -53,7 +53,7 @@ class Entry(NamedTuple):
 
 
 def entry_bytes(entry: Entry) -> int:
-    """Size of `entry` as windows and caches count it."""
+    """Size of `entry` as windows count it."""
     return len(entry.payload) + ENTRY_OVERHEAD_BYTES
 
 

@@ -136,7 +136,7 @@ class SnapshotDone(NamedTuple):
     """A local snapshot whose last entry is (index, term, chain) is complete and durable.
 
     Also sent after a snapshot is loaded. `size_bytes` and `sha256` describe its file. `stamp_ms` and `configuration`
-    are the cluster time and configuration payload at its last entry.
+    are the cluster time and configuration payload at its last entry. `is_early`: it was taken only to shorten a start.
     """
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
@@ -146,6 +146,7 @@ class SnapshotDone(NamedTuple):
     sha256: bytes
     stamp_ms: int
     configuration: bytes
+    is_early: bool = False
 
 
 class SnapshotUnusable(NamedTuple):

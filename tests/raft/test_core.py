@@ -9,7 +9,7 @@ from danube_raft.config import NEVER, Config
 from danube_raft.raft.cluster_clock import ClusterClock
 from danube_raft.raft.core import Core
 from danube_raft.raft.dispatch import MESSAGE_HANDLERS, RAFT_MESSAGES, TICK_HANDLERS
-from danube_raft.raft.log import Log
+from danube_raft.raft.log import CACHED_ENTRY_OVERHEAD_BYTES, Log
 from danube_raft.raft.membership import Membership
 from danube_raft.raft.output import Rejection
 from danube_raft.wire import local, peer
@@ -203,7 +203,7 @@ def test_log_probing_skips_one_conflicting_term_per_rejection():
 
 def test_log_cache_evicts_only_durable_entries():
     """Entries that are not yet durable are never evicted. The others are evicted oldest first."""
-    log = Log(EMPTY, 300)
+    log = Log(EMPTY, 3 * (36 + CACHED_ENTRY_OVERHEAD_BYTES))
     for index in range(1, 11):
         log.append(entry(index, 1, bytes(36)))
     log.evict(durable_index=4)

@@ -473,6 +473,8 @@ class KvServer(Handler):
         self._applied_index_reporter.record_applied(applied_bytes, now)
         if replica.applied_bytes >= self.snapshots.wakeup_applied_bytes_threshold:
             self.snapshots.wake()
+        if replica.machine.applied_work >= self.snapshots.wakeup_applied_work_threshold:
+            self.snapshots.wake()
         if replica.applied_bytes >= self._memory.wakeup_applied_bytes_threshold:
             self._memory.wake()
 

@@ -7,8 +7,8 @@
 - A node whose state has diverged is also without a state, even if it has the whole log, because that log may be the
   cause. It requests a snapshot that reaches the index of the digest that found the divergence.
 - Chunks are rejected until the kv-server has reported, because it first deletes the last boot's unfinished files.
-- The log is purged only as far as `Retention` allows, and never beyond the applied index. A node whose disk was full
-  at startup neither purges nor accepts snapshots.
+- The log is purged only as far as `Retention` and `LaggingPeers` allow, and never beyond the applied index. A node
+  whose disk was full at startup neither purges nor accepts snapshots.
 - A snapshot that becomes corrupt while the node runs is deleted and replaced when sending it fails. Otherwise no peer
   could catch up from it.
 - The kv-server needs the hash chain to write a snapshot, and gets it only once the snapshot's last entry is durable.
@@ -25,10 +25,11 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from danube_raft.config import Config, scale_snapshot_limit
+from danube_raft.config import NEVER, Config, scale_snapshot_limit
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.history.log_hashes import extend_chain
+from danube_raft.node.consensus.snapshots.lagging_peers import LaggingPeers
 from danube_raft.node.consensus.snapshots.snapshot_receiver import SnapshotReceiver
 from danube_raft.node.consensus.snapshots.snapshot_sender import SnapshotSender
 from danube_raft.node.handler import KV, LOG
@@ -40,6 +41,7 @@ from danube_raft.wire.local import SnapshotDone
 from danube_raft.wire.status import ConsensusStatus
 
 SNAPSHOT_REQUEST_INTERVAL_MS = 1_000
+PURGE_RETRY_INTERVAL_MS = 10_000
 MAX_UNSTAGED_CHUNKS = 64
 """The largest `snapshot_window_chunks`. More are dropped, because the leader sends loss checks while the disk hangs."""
 SOLE_VOTER_DIVERGED_MESSAGE = (
@@ -68,6 +70,7 @@ class SnapshotCoordinator(Collaborator):
         self._outbox = state.outbox
         self._log_retention = Retention(state.config)
         self.record_committed = self._log_retention.record_committed
+        self._lagging_peers = LaggingPeers(state.config.snapshot_pin_ms)
         self._sender = SnapshotSender(state.config, state.outbox, state.send, describe_node)
         self.bytes_left_to_send = self._sender.bytes_left_to_send
         self.on_send_failed = self._sender.on_send_failed
@@ -82,6 +85,8 @@ class SnapshotCoordinator(Collaborator):
         self._local_snapshots: local.SnapshotsFound | None = None
         self._startup_snapshot_index = 0
         self._should_purge_log = False
+        self._purge_retry_at = NEVER
+        """When to purge the entries that are retained for a lagging peer, if it no longer needs them."""
         self._log_pin_index: int | None = None
         self._awaited_chain_indexes: set[int] = set()
         """The entries whose chain the kv-server has requested, and which are not durable yet."""
@@ -122,7 +127,7 @@ class SnapshotCoordinator(Collaborator):
             now,
         )
         pinned_index = self._sender.pinned_index(now)
-        if self._should_purge_log or pinned_index != self._log_pin_index:
+        if self._should_purge_log or pinned_index != self._log_pin_index or now >= self._purge_retry_at:
             self._log_pin_index = pinned_index
             self._purge_log(core, pinned_index, now)
 
@@ -153,6 +158,8 @@ class SnapshotCoordinator(Collaborator):
             assert core is not None, "the kv-server must load a snapshot first"
             # A snapshot from before an installation is stale, because the log now starts after it.
             if message.index >= core.log.purged_index and self._log_retention.add_snapshot(message):
+                if not message.is_early:
+                    self._lagging_peers.record_regular_snapshot(message.index)
                 self._should_purge_log = True
         elif isinstance(message, local.SnapshotUnusable):
             self._log_retention.discard_snapshot(message.index, message.term)
@@ -222,6 +229,7 @@ class SnapshotCoordinator(Collaborator):
             fallback = f"the older snapshot at index {index}" if index else "the whole log"
             log.warning("the snapshot at index %d cannot be used: recovering from %s", failed_index, fallback)
         self._startup_snapshot_index = index
+        self._lagging_peers.record_regular_snapshot(index)
         self._outbox.append((KV, local.LoadSnapshot(index, term)))
 
     def _load_or_request_snapshot(self, core: Core, now: int) -> None:
@@ -278,7 +286,10 @@ class SnapshotCoordinator(Collaborator):
     def _purge_log(self, core: Core, pinned_index: int | None, now: int) -> None:
         if core.passive:
             return
-        target_index = self._log_retention.purge_target_index(pinned_index)
+        unneeded_index = self._log_retention.purge_target_index(pinned_index)
+        target_index = self._lagging_peers.limit_purge_index(unneeded_index, core.leadership.match_indexes, now)
+        self._purge_retry_at = now + PURGE_RETRY_INTERVAL_MS if target_index < unneeded_index else NEVER
+
         index = min(target_index, core.log.applied_index)
         # The kv-server may report a snapshot before it reports the matching applied index. Purge the rest later.
         self._should_purge_log = index < target_index

@@ -104,13 +104,13 @@ class SnapshotTransfer:
             self.sent_offset += len(chunk.data)
             assert self.acked_offset <= chunk.offset < self.sent_offset <= self._read_offset
             self._awaited_offsets.append(self.sent_offset)
-            yield peer.SnapshotChunk(*self.snapshot, chunk.offset, chunk.data)
+            yield self._build_chunk(chunk.offset, chunk.data)
 
     def take_loss_check(self) -> peer.SnapshotChunk:
         """Return a loss check, and await its reply."""
         if len(self._awaited_offsets) - self._stale_reply_count < MAX_AWAITED_REPLIES:
             self._awaited_offsets.append(self.sent_offset)
-        return peer.SnapshotChunk(*self.snapshot, self.sent_offset, b"")
+        return self._build_chunk(self.sent_offset, b"")
 
     def record_send_failure(self) -> None:
         """Await one reply less, and send only loss checks until the link works again."""
@@ -133,6 +133,10 @@ class SnapshotTransfer:
         while self._progress_times[0] < now - RATE_PERIOD_MS:
             self._progress_times.popleft()
         self.window = max(config.snapshot_window_chunks, 2 * len(self._progress_times))
+
+    def _build_chunk(self, offset: int, data: bytes) -> peer.SnapshotChunk:
+        index, term, chain, size_bytes, sha256, stamp_ms, configuration, _is_early = self.snapshot
+        return peer.SnapshotChunk(index, term, chain, size_bytes, sha256, stamp_ms, configuration, offset, data)
 
     def record_repeated_offset(self) -> None:
         """Process a reply that repeats `acked_offset`, and rewind if it proves a loss."""

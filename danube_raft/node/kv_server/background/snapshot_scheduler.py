@@ -5,6 +5,9 @@ A snapshot is taken on request, or when two conditions hold: the log applied sin
 nodes apply the same log, so their snapshots would be due simultaneously. They are therefore staggered in member order.
 The backoff is measured from when the last snapshot became due, not from when it started, so the nodes stay staggered.
 
+*Early* snapshots are taken in between, so that a start replays few entries (`snapshot_replay_limit.py`). They are
+staggered too. They do not count as the last snapshot above, so the *regular* snapshots keep their schedule.
+
 A snapshot is also due after the backoff if the state has shrunk to a quarter, and by at least `snapshot_log_bytes`. A
 prefix delete takes few bytes in the log, but without a new snapshot every restart would load all deleted keys and
 delete them again.
@@ -51,6 +54,7 @@ from danube_raft.node.kv_server.background.jobs import Job, JobService
 from danube_raft.node.kv_server.background.memory import ShrinkDetector
 from danube_raft.node.kv_server.background.memory_snapshot import MemorySnapshot
 from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles, decode_snapshot_meta, write_snapshot
+from danube_raft.node.kv_server.background.snapshot_replay_limit import ReplayLimit
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.data.reads import ReadQueue
 from danube_raft.node.kv_server.service import Replica, Service
@@ -155,6 +159,11 @@ class SnapshotService(Service):
         """End of the backoff after a failure."""
         self._snapshot_due_at = NEVER
 
+        self.wakeup_applied_work_threshold = NEVER
+        """The handler wakes this service when `Machine.applied_work` reaches this value."""
+        self._replay_limit = ReplayLimit(replica.config)
+        self._early_snapshot_due_at = NEVER
+
         self._duration_histogram = Histogram()
         self._taken_snapshot_count = 0
         self._failed_snapshot_count = 0
@@ -196,6 +205,9 @@ class SnapshotService(Service):
         self._state_bytes_at_last_snapshot = machine.state_bytes
         self._last_snapshot_due_at = now
         self._set_backoff(estimate_duration_ms(machine.state_bytes))
+        self._early_snapshot_due_at = NEVER
+        self._replay_limit.reset(machine)
+        self._replay_limit.pause(machine.state_bytes // ESTIMATED_WRITE_BYTES_PER_MS, now)
 
         meta = self.files.newest
         if meta is not None:
@@ -319,6 +331,7 @@ class SnapshotService(Service):
     def tick(self, now: int) -> None:
         """Start a snapshot if one is due. The end of a job wakes this service."""
         self.wakeup_applied_bytes_threshold = NEVER
+        self.wakeup_applied_work_threshold = NEVER
         if not self.is_busy:
             self._start_if_due(now)
         if not self.is_busy:
@@ -328,11 +341,18 @@ class SnapshotService(Service):
             else:
                 self.wakeup_applied_bytes_threshold = self._applied_bytes_threshold
 
+            self.wake(self._early_snapshot_starts_at)
+            if self._is_early_snapshot_needed:
+                self.wake(self._early_snapshot_allowed_at)
+            else:
+                self.wakeup_applied_work_threshold = self._replay_limit.work_threshold
+
     def _start_if_due(self, now: int) -> None:
         machine = self._replica.machine
         if self._is_snapshot_needed and now >= self._backoff_ends_at:
             self._applied_bytes_at_last_snapshot = self._replica.applied_bytes
             self._shrink_detector.reset()
+            self._replay_limit.reset(machine)
             self._last_snapshot_due_at = now
             self._snapshot_due_at = min(self._snapshot_due_at, now + self._stagger_delay_ms(machine))
         if self._should_reclaim_space(now):
@@ -340,16 +360,28 @@ class SnapshotService(Service):
             self._snapshot_due_at = now
             self._shrink_detector.reset()
 
-        if now < self._snapshot_due_at:
-            return
-        self._snapshot_due_at = NEVER
+        if self._is_early_snapshot_needed and now >= self._early_snapshot_allowed_at:
+            self._replay_limit.reset(machine)
+            self._early_snapshot_due_at = min(self._early_snapshot_due_at, now + self._stagger_delay_ms(machine))
+
+        if now >= self._snapshot_due_at:
+            self._snapshot_due_at = NEVER
+            self._early_snapshot_due_at = NEVER
+            self._start_snapshot(now, is_early=False)
+        elif now >= self._early_snapshot_starts_at:
+            self._early_snapshot_due_at = NEVER
+            if self._snapshot_due_at == NEVER and self._can_write_snapshot(now):
+                self._start_snapshot(now, is_early=True)
+
+    def _start_snapshot(self, now: int, *, is_early: bool) -> None:
+        machine = self._replica.machine
         index = machine.applied_index
         term = machine.applied_term
         if self.files.read_only or index < self.files.min_next_snapshot_index:
             return
 
         self._snapshot_in_progress = _build_snapshot_done_message(
-            SnapshotMeta(index, term, 0), machine.cluster_ms, machine.configuration
+            SnapshotMeta(index, term, 0), machine.cluster_ms, machine.configuration, is_early=is_early
         )
         self._state_bytes_at_last_snapshot = machine.state_bytes
         self._job = self._jobs.create(write_snapshot(self.files, index, term), machine, self._on_snapshot_done, now)
@@ -372,6 +404,19 @@ class SnapshotService(Service):
     @property
     def _is_snapshot_needed(self) -> bool:
         return self._replica.applied_bytes >= self._applied_bytes_threshold or self._shrink_detector.has_shrunk
+
+    @property
+    def _is_early_snapshot_needed(self) -> bool:
+        return self._replica.machine.applied_work >= self._replay_limit.work_threshold
+
+    @property
+    def _early_snapshot_allowed_at(self) -> int:
+        return max(self._replay_limit.allowed_at, self._failure_backoff_until)
+
+    @property
+    def _early_snapshot_starts_at(self) -> int:
+        # A download may start during the stagger delay.
+        return max(self._early_snapshot_due_at, self._early_snapshot_allowed_at)
 
     def _stagger_delay_ms(self, machine: Machine) -> int:
         """Return this node's stagger delay: the time that the preceding members need for their snapshots."""
@@ -400,9 +445,14 @@ class SnapshotService(Service):
             self._taken_snapshot_count += 1
             self._duration_histogram.observe(duration_ms * 1_000_000)
             self._set_backoff(duration_ms)
+            self._replay_limit.pause(duration_ms, now)
             meta = decode_snapshot_meta(outcome)
             self.files.add(meta)
-            self._replica.send(_build_snapshot_done_message(meta, snapshot.stamp_ms, snapshot.configuration))
+            self._replica.send(
+                _build_snapshot_done_message(
+                    meta, snapshot.stamp_ms, snapshot.configuration, is_early=snapshot.is_early
+                )
+            )
 
     def _on_verification_done(self, meta: SnapshotMeta, outcome: Outcome, now: int) -> None:
         self._job = None
@@ -483,8 +533,14 @@ class SnapshotService(Service):
             if newest is not None and (newest.index, newest.term) == (op.index, op.term):
                 raise
         self._read_queue.spend_budget(0, len(chunk or b""))
+        is_complete = chunk is None or len(chunk) < size
+        self._replay_limit.record_download(now, is_complete=is_complete)
+        if is_complete:
+            self.wake()
         self._replica.respond(request, SnapshotChunkResult(chunk))
 
 
-def _build_snapshot_done_message(meta: SnapshotMeta, stamp_ms: int, configuration: bytes) -> SnapshotDone:
-    return SnapshotDone(meta.index, meta.term, meta.chain, meta.size, meta.sha256, stamp_ms, configuration)
+def _build_snapshot_done_message(
+    meta: SnapshotMeta, stamp_ms: int, configuration: bytes, *, is_early: bool = False
+) -> SnapshotDone:
+    return SnapshotDone(meta.index, meta.term, meta.chain, meta.size, meta.sha256, stamp_ms, configuration, is_early)
