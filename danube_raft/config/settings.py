@@ -276,9 +276,9 @@ class Config:
             "More than 100,000 always fail, and a value below the default applies only to the etcd port. Corresponds "
             "to etcd's `--max-txn-ops`.")
     snapshot_log_bytes: int = setting(STORAGE, 64 * MIB, low=100,
-        doc="Amount of Raft log written since the last snapshot that triggers the next snapshot. The threshold is the "
-            "size of the last snapshot if that is larger, and lower while disk space is short. The default is at most "
-            "1/16 of the volume.")
+        doc="Amount of Raft log after which a node takes its next regular snapshot. The threshold is the size of the "
+            "last snapshot if that is larger, and lower while disk space is short. The default is at most 1/16 of the "
+            "volume. Unless it is above 64 MiB, a node also takes early snapshots, which keep its start short.")
     digest_ms: int = setting(MONITORING, 600_000, low=0, high=1 << 40,
         doc="Interval between digests, which compare the state of all nodes to detect divergence. A digest also "
             "raises the feature level once all members support a higher level. With 0, digests run only on request "
@@ -380,7 +380,7 @@ class Config:
         doc="Maximum total size of the committed entries that were passed to the state machine but are not yet "
             "applied.")
     log_cache_bytes: int = setting(DISK, 32 * MIB, low=MIB,
-        doc="Size of the in-memory cache of the newest log entries.")
+        doc="Memory for the cache of the newest log entries.")
     read_log_max_bytes: int = setting(DISK, MIB, low=1_024,
         doc="Maximum total size of the log entries read from disk in one batch. While fsync is slow, "
             "a value of at least 1 MiB grows up to `inflight_max_bytes`.")
@@ -413,8 +413,8 @@ class Config:
         doc="Maximum number of snapshot chunks in flight to one node. The default value grows with the transfer "
             "rate, up to 32 chunks or half of `unacked_write_max_bytes`.")
     snapshot_pin_ms: int = setting(SNAPSHOTS, 600_000, low=1_000, high=86_400_000,
-        doc="Maximum time for which the log that follows a snapshot is retained for a node that receives the "
-            "snapshot and makes no progress. It grows in proportion for a snapshot above 2 GiB.")
+        doc="Maximum time for which the log is retained for a node that lags or receives a snapshot, and makes no "
+            "progress. For a node that receives a snapshot above 2 GiB, it grows in proportion.")
     snapshot_pin_bytes: int = setting(SNAPSHOTS, 1_024 * MIB, low=1_024,
         doc="Maximum size of the log that is retained for a node that receives a snapshot. It grows in proportion "
             "for a snapshot above 2 GiB. The default is at most 1/4 of the volume.")

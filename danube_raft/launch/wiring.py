@@ -142,7 +142,7 @@ def _build_log_writer(boot: Boot, report_progress: Callable[[str], None]) -> Han
 
     data_dir = locate_store(boot.config.data_dir)
     cluster_id = boot.identity.cluster_id
-    store = RocksLogStore(data_dir / "log", report_progress)
+    store = RocksLogStore(data_dir / "log", report_progress, is_disk_full=boot.read_only)
     mark_file = durable_mark.ThreadedMarkFile(data_dir / durable_mark.FILE_NAME)
     snapshot_dir = SnapshotDir(data_dir / SNAPSHOTS_DIR, cluster_id)
     snapshot_io = SnapshotIo(snapshot_dir, cluster_id, partial(report_progress, ""))

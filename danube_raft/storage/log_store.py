@@ -442,11 +442,24 @@ class LogStore:
 
 
 class RocksLogStore(LogStore):
-    """The log in RocksDB, in the directory `path` (`<data_dir>/log`). See `RocksDatabase` for `report_progress`."""
+    """The log in RocksDB, in the directory `path` (`<data_dir>/log`). See `RocksDatabase` for `report_progress`.
 
-    def __init__(self, path: str | Path, report_progress: Callable[[str], None] = lambda _: None) -> None:
+    `is_disk_full` skips the maintenance that needs disk space.
+    """
+
+    def __init__(
+        self, path: str | Path, report_progress: Callable[[str], None] = lambda _: None, *, is_disk_full: bool = False
+    ) -> None:
         super().__init__(RocksDatabase(path, report_progress))
+        self._is_disk_full = is_disk_full
         self._compacted_index = 0
+
+    def _load(self) -> tuple[LogSummary, Corrupt | None]:
+        summary, corruption = super()._load()
+        if corruption is None and not self._is_disk_full:
+            with self._convert_errors("merge the files of the log"):
+                self.database.merge_small_files()
+        return summary, corruption
 
     def compact(self) -> None:
         """Free the disk space of the purged entries now. Otherwise RocksDB frees it only after further writes."""

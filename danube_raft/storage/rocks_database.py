@@ -3,8 +3,8 @@
 There are two column families: `log` for the entries and `meta` for a few small values. `tests/simulator/memory_log.py`
 implements the same methods in memory, with a simulated disk that can lose and reject writes.
 
-Each restart can add one small file, which RocksDB keeps open. A compaction deletes that file after its entries are
-purged. It can remain if the log was empty at the restart.
+Each restart can add one small file, which RocksDB keeps open. RocksDB never merges these files, because their keys do
+not overlap, so `merge_small_files` does.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Generator
+from itertools import groupby
 from pathlib import Path
 
 import rocksdict
@@ -38,6 +39,10 @@ SCAN_ENTRY_COST_BYTES = 1_024
 Each entry adds `SCAN_ENTRY_COST_BYTES` to the count, to account for its fixed processing cost.
 """
 SCAN_READAHEAD_BYTES = 2 << 20
+SMALL_FILE_BYTES = 1 << 20
+MIN_MERGED_FILES = 8
+_ENTRY_KEY_LIMIT = b"A"
+"""Every log index sorts before this key, and every name in the family `meta` after it."""
 
 _replaced_databases: list[Rdict | None] = []
 """These stay open, because RocksDB would flush into the database that now has their path, and delete its files."""
@@ -174,6 +179,21 @@ class RocksDatabase:
         self._meta_db.flush()
         self._log_db.flush()
         self._log_db.compact_range(None, end_key)
+
+    def merge_small_files(self) -> None:
+        """Merge each run of at least `MIN_MERGED_FILES` adjacent small files of the log."""
+        assert self._db is not None, "the database is not open"
+        assert self._log_db is not None
+        options = rocksdict.CompactOptions()
+        options.set_bottommost_level_compaction(rocksdict.BottommostLevelCompaction.force())
+
+        files = [file for file in self._db.live_files() if file["start_key"] < _ENTRY_KEY_LIMIT]
+        files.sort(key=lambda file: file["start_key"])
+        for is_small, group in groupby(files, key=lambda file: file["size"] < SMALL_FILE_BYTES):
+            run = list(group)
+            if is_small and len(run) >= MIN_MERGED_FILES:
+                self._report_progress("merging the files of the log")
+                self._log_db.compact_range(run[0]["start_key"], run[-1]["end_key"], options)
 
     def convert_error(self, error: Exception, operation: str) -> Fatal | None:
         """Convert a database error to a Fatal error. Returns None for any other exception, which indicates a bug."""

@@ -2,6 +2,7 @@
 
 import random
 import time
+import tracemalloc
 
 import pytest
 
@@ -199,6 +200,20 @@ def test_log_probing_skips_one_conflicting_term_per_rejection():
         probe_index = leader_log.find_conflict_by_term(hint, follower_log.term(hint))
         probes.append((probe_index, leader_log.term(probe_index)))
     assert probes == [(8, 5), (5, 2), (3, 2)]
+
+
+def test_log_cache_of_small_entries_fits_its_memory_limit():
+    log = Log(EMPTY, 1 << 20)
+    tracemalloc.start()
+    try:
+        for index in range(1, 20_000):
+            large = (1 << 40) + index
+            log.append(Entry(index, 1, 1, large + 1, large + 2, (large << 20, 1, index + 1), bytes(30)))
+            log.evict(durable_index=index)
+        used_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert 1 << 19 < used_bytes <= 1 << 20
 
 
 def test_log_cache_evicts_only_durable_entries():

@@ -9,7 +9,7 @@ import signal
 import struct
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from zlib import crc32
 
 import pytest
@@ -634,3 +634,17 @@ def test_peek_finds_the_newest_configuration_in_the_log_or_its_base(store):
     assert peek() == b"old"
     store.purge(2, LOG_BASE)
     assert peek() == LOG_BASE.configuration
+
+
+@pytest.mark.parametrize("purge_interval", [7, 100])
+def test_restarts_do_not_accumulate_files(path, purge_interval):
+    purged_index = 0
+    for index in range(1, 41):
+        with closing(RocksLogStore(path)) as store:
+            store.open()
+            assert store.read(purged_index + 1, index, UNLIMITED) == entries(purged_index + 1, index - 1)
+            store.write([Write(index, 0, entries(index, index), HARD_STATE)])
+            if index % purge_interval == 0:
+                purged_index = index - 3
+                store.purge(purged_index, LOG_BASE)
+        assert len(list(path.glob("*.sst"))) <= 2 * rocks_database.MIN_MERGED_FILES
