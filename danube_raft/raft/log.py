@@ -21,7 +21,7 @@ from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES, LARGE_ENTRY_BYTES, Entr
 
 MAX_READ_ENTRIES = 16_384
 """Bounds the CPU time of a read of small entries."""
-CACHED_ENTRY_OVERHEAD_BYTES = 576
+CACHED_ENTRY_OVERHEAD_BYTES = 600
 """The memory of a cached entry besides its payload: two tuples, their integers, a bytes header and a dict slot."""
 
 

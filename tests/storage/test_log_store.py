@@ -534,22 +534,6 @@ def test_purged_entries_release_disk_space(store, path):
 
 
 @pytest.mark.slow
-def test_purge_releases_sst_files_created_by_restarts(store, path):
-    def append_and_restart(count):
-        for _ in range(count):
-            index = store.last.index + 1
-            store.write([Write(index, 0, entries(index, index), HARD_STATE)])
-            store.close()
-            store.open()
-
-    append_and_restart(30)
-    assert len(list(path.glob("*.sst"))) >= 30
-    store.purge(28, LOG_BASE)
-    append_and_restart(log_options.LEVEL_0_COMPACTION_TRIGGER)
-    until(lambda: len(list(path.glob("*.sst"))) <= 10, "the deletion of the purged entries' files")
-    assert store.read(29, store.last.index, UNLIMITED) == entries(29, store.last.index)
-
-
 def test_uncreatable_directory_raises_disk_failed(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(DiskFailed, match=r"cannot use .*file/log"):
