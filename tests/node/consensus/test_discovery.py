@@ -5,7 +5,7 @@ import pytest
 from danube_raft.errors import RemovedFromCluster
 from danube_raft.node.handler import QUERIES, FromPeer
 from danube_raft.wire import peer
-from danube_raft.wire.entry import Configuration, MemberChangeRecord, pack_configuration
+from danube_raft.wire.entry import MAX_MEMBER_HISTORY, Configuration, MemberChangeRecord, pack_configuration
 from tests.support.stepped.stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus, recovered
 
 
@@ -32,3 +32,29 @@ def test_removed_seed_is_not_reported_as_another_cluster():
         info = peer.NodeInfo(9, CLUSTER + 1, address, "127.0.0.1:98", (), True, 9, 1)
         node.receive(QUERIES, FromPeer((address.encode(),), peer.Header(CLUSTER + 1, 9, 2, 1, 1), info))
         assert (address in node.handler.report(node.now)["other_cluster"]) == is_rival
+
+
+SEED = "127.0.0.1:99"
+SEED_MEMBER = MEMBERS[0]._replace(node_id=9, raft_addr=SEED)
+
+
+@pytest.mark.parametrize(
+    ("other_seeds", "other_configuration", "is_rival"),
+    [
+        ((), Configuration((SEED_MEMBER,)), False),
+        ((SEED, "127.0.0.1:97"), Configuration((SEED_MEMBER,)), False),
+        ((SEED, MEMBERS[0].raft_addr), Configuration((SEED_MEMBER,)), True),
+        ((), Configuration((MEMBERS[0], SEED_MEMBER)), True),
+        ((), Configuration((SEED_MEMBER,), replaced_cluster_ids=(CLUSTER,)), True),
+    ],
+)
+def test_seed_older_than_the_history_is_a_rival_only_if_related(other_seeds, other_configuration, is_rival):
+    history = (MemberChangeRecord(1, "removed", 8, "127.0.0.1:8", "by an operator"),) * MAX_MEMBER_HISTORY
+    configuration = pack_configuration(Configuration(tuple(MEMBERS[:3]), (), history))
+    node = SteppedConsensus(recovered=FIRST_ENTRY_ONLY._replace(configurations=((1, configuration),)))
+    node.win_election()
+    node.advance_as_leader(1_000, match=2)
+    packed = pack_configuration(other_configuration)
+    info = peer.NodeInfo(9, CLUSTER + 1, SEED, "127.0.0.1:98", other_seeds, True, 9, 1, packed, 1)
+    node.receive(QUERIES, FromPeer((SEED.encode(),), peer.Header(CLUSTER + 1, 9, 2, 1, 1), info))
+    assert (SEED in node.handler.report(node.now)["other_cluster"]) == is_rival

@@ -16,6 +16,7 @@
 - Seeds that are not members are queried for as long as the node runs, because they may belong to another cluster. A
   node never guesses which of two clusters is correct: it reports the conflict and is not ready while it lasts.
   It stays ready if this cluster has removed the seed, or has replaced the seed's cluster (`replacement_check.py`).
+  Once the history may have dropped that removal, a conflict requires a shared address or origin.
 - With peer certificates, a node that does not respond may lack the cluster key, so the supervisor learns its address.
 """
 
@@ -50,6 +51,7 @@ from danube_raft.raft.core import Core
 from danube_raft.wire import features, peer
 from danube_raft.wire.entry import (
     LEARNER,
+    MAX_MEMBER_HISTORY,
     VOTER,
     BootstrapRecord,
     Configuration,
@@ -81,7 +83,7 @@ class _ForeignSeed(NamedTuple):
 
     cluster_id: int
     is_rival: bool
-    """Whether its cluster has a leader, and this cluster has not removed the seed."""
+    """Whether its cluster has a leader, and may have split from this cluster."""
     expires_at: int
 
 
@@ -92,6 +94,19 @@ def _has_joined_by_reservation(bootstrap_record: BootstrapRecord, node_id: int) 
 
 def _find_last_change(configuration: Configuration, address: str) -> MemberChangeRecord | None:
     return next((each for each in reversed(configuration.history) if is_same_address(each.raft_addr, address)), None)
+
+
+def _is_related(cluster_id: int, configuration: Configuration, address: str, info: peer.NodeInfo) -> bool:
+    """Whether the node at `address` names a member of this cluster, or a recovery links the two clusters."""
+    other = unpack_configuration(info.configuration) if info.configuration else Configuration()
+    own_origins = {cluster_id, *configuration.replaced_cluster_ids}
+    other_origins = {info.cluster_id, *other.replaced_cluster_ids}
+    if own_origins & other_origins:
+        return True
+
+    member_addresses = normalize_addresses(member.raft_addr for member in configuration.members)
+    named_addresses = normalize_addresses((address, *info.seed_nodes, *(member.raft_addr for member in other.members)))
+    return bool(member_addresses & named_addresses)
 
 
 @dataclass
@@ -364,7 +379,7 @@ class Discovery(Collaborator):
                 info.cluster_id,
             )
         elif info.initialised and not self._is_alternative_address(address):
-            is_rival = info.leader_id != 0 and not self._was_address_removed(core, address)
+            is_rival = info.leader_id != 0 and self._may_be_split(core, address, info)
             previous = self._foreign_seeds.get(address)
             self._foreign_seeds[address] = _ForeignSeed(info.cluster_id, is_rival, now + MAX_SEED_REPLY_AGE_MS)
             if previous is None or (previous.cluster_id, previous.is_rival) != (info.cluster_id, is_rival):
@@ -388,10 +403,15 @@ class Discovery(Collaborator):
             log.warning("%s cannot join, because its reservation was removed: run `etcdctl member add` again", address)
         self._has_reported_missing_reservation = is_missing
 
-    def _was_address_removed(self, core: Core, address: str) -> bool:
-        """Whether the node at `address` was removed from this cluster, in which case its new cluster is not a rival."""
-        last_change = _find_last_change(self._newest_configuration(core), address)
-        return last_change is not None and last_change.action == "removed"
+    def _may_be_split(self, core: Core, address: str, info: peer.NodeInfo) -> bool:
+        """Whether the node at `address`, which belongs to another cluster, may be meant to belong to this cluster."""
+        configuration = self._newest_configuration(core)
+        if last_change := _find_last_change(configuration, address):
+            return last_change.action != "removed"
+        if len(configuration.history) < MAX_MEMBER_HISTORY:
+            return True
+        # Later changes may have displaced the removal, and a removed node often remains in `seed_nodes` for years.
+        return _is_related(self._identity.cluster_id, configuration, address, info)
 
     # ---------------------------------------------------------------- queries from other nodes
 
