@@ -1,4 +1,4 @@
-"""The entry point: builds the command tree and reports errors.
+"""Builds the command tree and reports errors.
 
 Every error produces one line on stderr that starts with `error:`, and an exit code from `exit_codes.py`. A traceback is
 a bug. To keep `--help` fast, typer is the only slow import here: each command imports its dependencies when it runs.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from danube_raft_cli.main import main
+from danube_raft_cli.__main__ import main
 
 if __name__ == "__main__":
     main()

@@ -2,7 +2,8 @@
 
 The command only translates. It produces ordinary settings, and the node never learns how it was started.
 
-    main.py          the entry point
+    __main__.py      the entry point
+    main.py          runs the command
     flags.py         the table of all flags: translated, ignored or rejected
     values.py        the syntax of values, as Go parses them
     options.py       reads the command line and the `ETCD_*` variables

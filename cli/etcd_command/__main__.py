@@ -1,8 +1,18 @@
-"""Makes `python -m danube_raft_cli.etcd_command` equivalent to `danube-raft-etcd`."""
+"""The entry point of `danube-raft-etcd`, also with `python -m`: what must precede the slow imports of `main.py`."""
 
 from __future__ import annotations
 
-from .main import main
+from danube_raft.node.system.unused_signals import ignore_unused_signals
+
+
+def main() -> None:
+    """Run the command and exit."""
+    ignore_unused_signals()
+
+    from .main import main as run_command
+
+    run_command()
+
 
 if __name__ == "__main__":
     main()

@@ -1,4 +1,4 @@
-"""The entry point of `danube-raft-etcd`. It behaves the same under any name, such as a link called `etcd`.
+"""Runs `danube-raft-etcd`. It behaves the same under any name, such as a link called `etcd`.
 
 As in etcd, the exit code is 2 for a malformed flag and 1 for an invalid configuration. Once the node starts, the exit
 codes and the reactions to signals are those of `danube-raft node start`, except that a member that is removed while it

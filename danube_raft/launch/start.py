@@ -64,6 +64,7 @@ from danube_raft.node.system.orphans import start_orphan_reaper
 from danube_raft.node.system.output import child_stderr_fd, relay_standard_streams
 from danube_raft.node.system.signals import StopRequest
 from danube_raft.node.system.syscall_filter import check_syscall_filter
+from danube_raft.node.system.unused_signals import ignore_unused_signals
 from danube_raft.node.transport.authenticator import check_libzmq
 from danube_raft.node.transport.client_port import resolve_listen_address
 from danube_raft.node.transport.loop import Loop, wall_clock_ms
@@ -383,6 +384,7 @@ def serve(
     `application_pipe` closes when the embedding application stops the node or exits. `view` receives the node's status.
     `member_urls` are the peer URLs of the seeds, which a node without a cluster cannot learn from its data directory.
     """
+    ignore_unused_signals()
     check_syscall_filter()
     is_embedded = application_pipe is not None
     systemd = Systemd(embedded=is_embedded)
@@ -468,6 +470,8 @@ def main() -> int:
     The settings arrive on standard input, which closes when the application exits or stops the node.
     Standard output reports a fatal error, or what a node that never became ready was waiting for.
     """
+    # The launcher has blocked these signals, and the reset unblocks them.
+    ignore_unused_signals()
     reset_inherited_state()
     config = Config.from_json(read_request())
     view = NodeView()

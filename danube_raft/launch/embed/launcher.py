@@ -17,6 +17,7 @@ from danube_raft import errors
 from danube_raft.config import Config
 from danube_raft.greenlets import find_hub, is_patched, start_native_thread
 from danube_raft.node.system.child_process import PROGRESS, RESULT, parse_message, send_request, start_child
+from danube_raft.node.system.unused_signals import blocking_unused_signals
 
 LONG_WAIT_S = 3_600
 STOP_GRACE_MS = 1_000
@@ -31,7 +32,9 @@ class SupervisorProcess:
         if find_hub() is not None and os.close.__module__ == "gevent.os" and not is_patched("subprocess"):
             raise errors.Fatal("cannot start the node, because gevent has patched os but not subprocess: patch both")
         self._config = config
-        self._process = start_child("danube_raft.launch.start", responds=True, stderr=stderr)
+        # gevent's `Popen` switches to other greenlets, whose children would inherit the blocked signals too.
+        with contextlib.nullcontext() if is_patched("subprocess") else blocking_unused_signals():
+            self._process = start_child("danube_raft.launch.start", responds=True, stderr=stderr)
         assert self._process.stdin is not None, "the settings go through standard input"
         assert self._process.stdout is not None, "the node reports on standard output"
         self._stdin: IO[bytes] = self._process.stdin

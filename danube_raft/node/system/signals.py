@@ -6,6 +6,8 @@
 | SIGHUP because the node's terminal was closed         | graceful shutdown; exit code 129, as it was not requested |
 | SIGHUP under `nohup`, or to a node without a terminal | none: for a service, SIGHUP means reload or reopen logs   |
 | the embedding application stops the node or exits     | graceful shutdown; exit code 0                            |
+
+`unused_signals.py` lists the signals that a node ignores.
 """
 
 from __future__ import annotations
