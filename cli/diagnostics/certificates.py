@@ -3,12 +3,25 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from danube_raft.wire.status import NodeDiagnostics
 
 from .finding import PROBLEM, WARNING, Finding, findings_or_ok
 from .survey import Survey
 
 CERTIFICATE_WARNING_DAYS = 14
 """A certificate that expires within this time is a warning."""
+
+
+class _Expiry(NamedTuple):
+    """When the certificates of a setting expire, as Unix time."""
+
+    setting: str
+    first_s: int
+    last_s: int
+    """When the file stops working altogether. In a bundle, each CA works without the others."""
 
 
 def check_certificates(survey: Survey) -> list[Finding]:
@@ -23,21 +36,44 @@ def check_certificates(survey: Survey) -> list[Finding]:
             text = f"{node.name} cannot reload its certificates: {error}"
             findings.append(Finding(WARNING, text, "fix the files before the node restarts"))
 
-        for expires_at_s, setting in (
-            (diagnostics.get("etcd_certificate_expiry_seconds"), "etcd_cert_file"),
-            (diagnostics.get("etcd_client_ca_expiry_seconds"), "etcd_client_ca_file"),
-            (diagnostics.get("raft_certificate_expiry_seconds"), "raft_cert_file or raft_client_cert_file"),
-        ):
-            if expires_at_s is None:
-                continue
-            remaining_days = (expires_at_s - diagnostics["wall_ms"] / 1_000) / 86_400
+        now_s = diagnostics["wall_ms"] / 1_000
+        for expiry in _list_expiries(diagnostics):
+            remaining_days = (expiry.first_s - now_s) / 86_400
             days_until_expiry.append(remaining_days)
             if remaining_days < CERTIFICATE_WARNING_DAYS:
-                level, expiry_verb = (WARNING, "expires") if remaining_days > 0 else (PROBLEM, "expired")
-                expiry_text = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expires_at_s))
-                text = f"a certificate in {setting} of {node.name} {expiry_verb} on {expiry_text}"
-                findings.append(Finding(level, text, "replace it; the node reloads the file automatically"))
+                findings.append(_describe_expiry(node.name, expiry, now_s))
 
     if not days_until_expiry:
         return findings
     return findings_or_ok(findings, f"the next certificate expires in {int(min(days_until_expiry)):,} days")
+
+
+def _list_expiries(diagnostics: NodeDiagnostics) -> Iterator[_Expiry]:
+    if expiry_s := diagnostics.get("etcd_certificate_expiry_seconds"):
+        yield _Expiry("etcd_cert_file", expiry_s, expiry_s)
+    if expiry_s := diagnostics.get("etcd_client_ca_expiry_seconds"):
+        # Nodes up to 0.9.0 report only the earliest expiry.
+        latest_expiry_s = diagnostics.get("etcd_client_ca_latest_expiry_seconds") or expiry_s
+        yield _Expiry("etcd_client_ca_file", expiry_s, latest_expiry_s)
+    if expiry_s := diagnostics.get("raft_certificate_expiry_seconds"):
+        yield _Expiry("raft_cert_file or raft_client_cert_file", expiry_s, expiry_s)
+    if expiry_s := diagnostics.get("raft_ca_expiry_seconds"):
+        yield _Expiry("raft_ca_file", expiry_s, expiry_s)
+
+
+def _describe_expiry(node_name: str, expiry: _Expiry, now_s: float) -> Finding:
+    subject = f"a certificate in {expiry.setting} of {node_name}"
+    advice = "replace it; the node reloads the file automatically"
+    if now_s < expiry.first_s:
+        return Finding(WARNING, f"{subject} expires on {_format_time(expiry.first_s)}", advice)
+
+    text = f"{subject} expired on {_format_time(expiry.first_s)}"
+    if now_s >= expiry.last_s:
+        return Finding(PROBLEM, text, advice)
+    # The node cannot determine whether a client still has a certificate of the expired CA.
+    text += f"; another CA in the file is valid until {_format_time(expiry.last_s)}"
+    return Finding(WARNING, text, "remove the expired CA, and reissue the certificates of any clients that it signed")
+
+
+def _format_time(unix_s: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(unix_s))

@@ -6,6 +6,7 @@ from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY, SPACE_AVAILABLE, se
 from danube_raft.wire.status import KILLED, OUT_OF_MEMORY, PLANNED_TRANSFER
 
 from ..output import format_duration
+from .clocks import MAX_CLOCK_SKEW_MS
 from .election_log import merge_election_events
 from .finding import NOTE, OK, WARNING, Finding, findings_or_ok
 from .survey import Survey
@@ -19,6 +20,13 @@ _ADVICE_BY_RESTART_CODE = {
     OUT_OF_MEMORY: OUT_OF_MEMORY_REMEDY,
     KILLED: "unless an operator killed the process, check `dmesg` for an out-of-memory kill",
 }
+
+
+def _describe_age(age_ms: int) -> str:
+    """Nodes up to 0.9.0 do not adjust the times of past events when their clock is set."""
+    if age_ms < -MAX_CLOCK_SKEW_MS:
+        return "before its clock was set back"
+    return f"{format_duration(max(0, age_ms))} ago"
 
 
 def check_elections(survey: Survey) -> list[Finding]:
@@ -53,17 +61,19 @@ def check_restarts(survey: Survey) -> list[Finding]:
     findings = []
     for node in survey.nodes_with_diagnostics:
         diagnostics = node.diagnostics
-        age_ms = diagnostics["wall_ms"] - diagnostics.get("restart_at_ms", 0)
+        if not diagnostics.get("restart_at_ms"):
+            continue
+        age_ms = diagnostics["wall_ms"] - diagnostics["restart_at_ms"]
         if age_ms >= RECENT_EVENT_WINDOW_MS:
             continue
         if diagnostics["restart_code"] == SPACE_AVAILABLE:
-            text = f"{node.name} had a full disk, and resumed accepting writes {format_duration(age_ms)} ago"
+            text = f"{node.name} had a full disk, and resumed accepting writes {_describe_age(age_ms)}"
             findings.append(Finding(NOTE, text))
         else:
             restart_count_text = "once" if diagnostics["restarts"] == 1 else f"{diagnostics['restarts']} times"
             text = (
                 f"{node.name} has restarted a process {restart_count_text}, most recently "
-                f"{format_duration(age_ms)} ago: {diagnostics['restart_reason']}"
+                f"{_describe_age(age_ms)}: {diagnostics['restart_reason']}"
             )
             advice = _ADVICE_BY_RESTART_CODE.get(diagnostics["restart_code"], "check its log")
             findings.append(Finding(WARNING, *separate_remedy(text, advice)))
@@ -83,7 +93,7 @@ def check_snapshot_and_digest_jobs(survey: Survey) -> list[Finding]:
                 continue
             age_ms = node.diagnostics["wall_ms"] - failed_at_ms
             if age_ms < RECENT_EVENT_WINDOW_MS:
-                text = f"{node.name} failed to {job} {format_duration(age_ms)} ago"
+                text = f"{node.name} failed to {job} {_describe_age(age_ms)}"
                 findings.append(Finding(WARNING, text, "its log shows the cause; check its memory and its disk"))
     return findings
 
@@ -102,7 +112,6 @@ def check_dropped_log_lines(survey: Survey) -> list[Finding]:
             continue
         age_ms = node.diagnostics["wall_ms"] - node.diagnostics["log_dropped_at_ms"]
         if age_ms < RECENT_EVENT_WINDOW_MS:
-            age_text = format_duration(max(0, age_ms))
-            text = f"{node.name} has dropped {drop_count:,} log lines, most recently {age_text} ago"
+            text = f"{node.name} has dropped {drop_count:,} log lines, most recently {_describe_age(age_ms)}"
             findings.append(Finding(WARNING, text, advice))
     return findings

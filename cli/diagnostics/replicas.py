@@ -27,8 +27,9 @@ def check_learners(survey: Survey) -> list[Finding]:
             text = f"{node.name} has been a non-voting learner"
             if member_change_times_ms:
                 age_ms = time.time() * 1_000 - member_change_times_ms[-1]
-                text += f" for {format_duration(age_ms)}"
-                if age_ms < STALE_LEARNER_AGE_MS:
+                # The time of the change is by the clock of the leader at that time, which may have been far ahead.
+                text += f" for {format_duration(age_ms)}" if age_ms >= 0 else " for an unknown time"
+                if abs(age_ms) < STALE_LEARNER_AGE_MS:
                     level = NOTE
 
             address = node.member["raft_addr"]

@@ -477,10 +477,10 @@ class Surveyor:
 
         # Only admins receive the counters. 0.1.0 nodes report no version and do not support diagnostics.
         if self._wants_diagnostics and "counters" in node.status and "version" in node.status:
-            started_at = time.time()
+            started_at = time.monotonic()
             with suppress(DanubeRaftError):
                 node.diagnostics = add_missing_codes(node.fetch_report(self._store, "diagnostics"))
-                finished_at = time.time()
-                node.round_trip_ms = 1_000 * (finished_at - started_at)
-                node.clock_offset_ms = node.diagnostics["wall_ms"] - 500 * (started_at + finished_at)
+                node.round_trip_ms = 1_000 * (time.monotonic() - started_at)
+                midpoint_ms = 1_000 * time.time() - node.round_trip_ms / 2
+                node.clock_offset_ms = node.diagnostics["wall_ms"] - midpoint_ms
         return None

@@ -56,6 +56,7 @@ from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import BOOTSTRAPPING, NodeView
 from danube_raft.node.system import logs
 from danube_raft.node.system.child_process import ERROR, WARNING, read_request, send_message, send_request, start_child
+from danube_raft.node.system.clocks import wall_clock_ms
 from danube_raft.node.system.container_layer import is_on_container_layer
 from danube_raft.node.system.fork_server import ForkServer
 from danube_raft.node.system.host import read_memory_limit
@@ -67,7 +68,7 @@ from danube_raft.node.system.syscall_filter import check_syscall_filter
 from danube_raft.node.system.unused_signals import ignore_unused_signals
 from danube_raft.node.transport.authenticator import check_libzmq
 from danube_raft.node.transport.client_port import resolve_listen_address
-from danube_raft.node.transport.loop import Loop, wall_clock_ms
+from danube_raft.node.transport.loop import Loop
 from danube_raft.node.transport.peers import bootstrap_endpoints
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.cluster_key_file import has_delivered_keys

@@ -30,10 +30,11 @@ from danube_raft.node.handler import (
     SUPERVISOR,
     Handler,
 )
+from danube_raft.node.system.clocks import wall_clock_ms
 from danube_raft.node.transport.authenticator import AUTHENTICATION_FAILURE, Authenticator, ConnectionLimit
 from danube_raft.node.transport.client_port import ClientPort, ConnectionCounter, InternalPort
 from danube_raft.node.transport.local_edge import EdgeAddress, LocalEdge, internal_client_address
-from danube_raft.node.transport.loop import Endpoint, wall_clock_ms
+from danube_raft.node.transport.loop import Endpoint
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
 from danube_raft.storage.files import convert_os_errors
 from danube_raft.storage.store_files import StoreFiles

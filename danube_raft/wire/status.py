@@ -339,6 +339,8 @@ class CertificateStatus(TypedDict, total=False):
     """Earliest expiry in `etcd_cert_file`, as Unix time in seconds; None or absent without a certificate."""
     etcd_client_ca_expiry_seconds: int | None
     """Earliest expiry in `etcd_client_ca_file`, as Unix time in seconds; None or absent without a certificate."""
+    etcd_client_ca_latest_expiry_seconds: int | None
+    """Latest expiry in `etcd_client_ca_file`, as Unix time in seconds; None or absent without a certificate."""
     etcd_reload_error: str
     """Why the last reload of the certificates failed; absent if it succeeded."""
 
@@ -498,6 +500,8 @@ class KeyDeliveryStatus(TypedDict, total=False):
     """Why the node cannot deliver the cluster key to other nodes; absent if no delivery is failing."""
     raft_certificate_expiry_seconds: int
     """Earliest expiry of the node's peer certificates, as Unix time in seconds; absent without a certificate."""
+    raft_ca_expiry_seconds: int
+    """Expiry of the CA that issued those certificates, as Unix time in seconds; absent without `raft_ca_file`."""
 
 
 class SupervisorDiagnostics(

@@ -62,6 +62,7 @@ def list_declared_metrics() -> list[ExportedMetric]:
     view.record_start(Identity(1, 1, 1), tuple(processes[name] for name in PROCESSES))
     view.etcd, view.has_etcd_port = (processes[ETCD],), True
     view.backup = {"backup_ms": 1, "backup_at_ms": 1, "backup_bytes": 1, "backups_failed": 0}
+    view.key_delivery_status = lambda: {"raft_certificate_expiry_seconds": 1, "raft_ca_expiry_seconds": 1}
     return parse_metrics(metrics.render(view, os.getpid()).decode())
 
 

@@ -37,6 +37,10 @@ ETCD_MIXIN_METRICS = """
 needs_promtool = pytest.mark.needs_tools("promtool")
 
 
+PEER_CERTIFICATE_METRICS = {"danube_raft_raft_certificate_expiry_seconds", "danube_raft_raft_ca_expiry_seconds"}
+"""The cluster of these tests has no peer certificates. `test_peer_certificates.py` scrapes these metrics."""
+
+
 def alerts():
     return [rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]]
 
@@ -93,7 +97,7 @@ def test_node_exports_exactly_the_declared_metrics(reports):
     # These metrics have a sample, and so their labels, only after a rejected message or during an alarm.
     late_labels = {"danube_raft_refused_total": ("kind",), "etcd_debugging_server_alarms": ("alarm_type", "server_id")}
     actual = [item._replace(labels=late_labels.get(item.name, item.labels)) for item in actual]
-    assert actual == expected
+    assert actual == [item for item in expected if item.name not in PEER_CERTIFICATE_METRICS]
 
 
 @pytest.mark.process
@@ -113,7 +117,7 @@ def test_dashboard_and_alerts_use_only_exported_metrics(samples):
     assert len(queries) > 30
     for query in queries:
         metrics = set(re.findall(r"danube_raft_\w+", query))
-        assert metrics <= {item.name for item in samples}, query
+        assert metrics <= {item.name for item in samples} | PEER_CERTIFICATE_METRICS, query
         labels = {
             *re.findall(r"\{\{ ?(?!end )(?:\$labels\.)?(\w+) ?\}\}", query),
             *re.findall(r"(\w+)(?:=~|!~|=)\\", query),
@@ -167,6 +171,8 @@ def test_promtool_accepts_all_queries(tmp_path):
             ["CertificateExpires"],
         ),
         ({"danube_raft_etcd_client_ca_expiry_seconds": (0,)}, ["ClientCaExpires"]),
+        ({"danube_raft_raft_certificate_expiry_seconds": (13 * 86_400, 15 * 86_400)}, ["PeerCertificateExpires"]),
+        ({"danube_raft_raft_ca_expiry_seconds": (0, 15 * 86_400)}, ["PeerCaExpires"]),
         (
             {
                 "danube_raft_backup_age_seconds": (9000, 100),

@@ -5,13 +5,14 @@ import itertools
 import shutil
 import stat
 from functools import partial
+from urllib.request import urlopen
 
 import pytest
 
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
 from tests.etcd.api.gateway import post_json
-from tests.support.credentials.issuer import EXPIRED
+from tests.support.credentials.issuer import EXPIRED, issue_certificate
 from tests.support.credentials.peer_ca import PeerCa
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_cluster import RealCluster
@@ -167,3 +168,29 @@ def test_recovered_node_generates_a_key_without_its_old_seeds(tmp_path, ca):
         node.start()
         assert call(cluster, node, lambda store: store.get("/a")).raw == b"1"
         shared_key([node])
+
+
+def test_expired_peer_ca_is_reported_although_the_bundle_has_a_valid_ca(tmp_path):
+    """The two CAs have the same name, so only the key identifies the issuer."""
+    authority = {"subject": "ca", "basicConstraints": "critical,CA:TRUE"}
+    old_ca = issue_certificate(tmp_path, "old", validity=EXPIRED, **authority)
+    new_ca = issue_certificate(tmp_path, "new", **authority)
+    bundle = tmp_path / "bundle.pem"
+    bundle.write_text(old_ca.file.read_text() + new_ca.file.read_text())
+    (port,) = free_ports(1)
+
+    with new_cluster(tmp_path, 1) as cluster:
+        (node,) = cluster.nodes
+        for issuer, expiry_s, is_problem in ((new_ca, 3_786_912_000, False), (old_ca, 1_609_459_200, True)):
+            file, key_file = issue_certificate(tmp_path, "node", issuer, subjectAltName="IP:127.0.0.1")
+            configure(node, {"raft_cert_file": file, "raft_key_file": key_file, "raft_ca_file": bundle})
+            configure(node, {"health_listen": f"127.0.0.1:{port}"})
+            cluster.restart(node)
+            assert call(cluster, node, lambda store: store.diagnostics().get("raft_ca_expiry_seconds")) == expiry_s
+            report = node.run("doctor", "--data-dir", str(node.data_dir)).stdout
+            assert ("a certificate in raft_ca_file" in report) == is_problem
+            with urlopen(f"http://127.0.0.1:{port}/metrics", timeout=20) as response:
+                samples = dict(line.rsplit(" ", 1) for line in response.read().decode().splitlines())
+            assert float(samples["danube_raft_raft_ca_expiry_seconds"]) == expiry_s
+            assert float(samples["danube_raft_raft_certificate_expiry_seconds"]) == 3_786_912_000
+            node.stop()

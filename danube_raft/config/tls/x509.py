@@ -22,7 +22,9 @@ _PEM_CERTIFICATE_PATTERN = re.compile(
 _DER_VERSION_TAG = 0xA0
 _UTC_TIME_TAG = 0x17
 _EXTENSIONS_TAG = 0xA3
+_KEY_ID_TAG = 0x80
 _KEY_USAGE_OID = bytes.fromhex("551d0f")
+_SUBJECT_KEY_ID_OID = bytes.fromhex("551d0e")
 _AUTHORITY_KEY_ID_OID = bytes.fromhex("551d23")
 _EXTENDED_KEY_USAGE_OID = bytes.fromhex("551d25")
 _RSA_OID = bytes.fromhex("2a864886f70d010101")
@@ -71,6 +73,16 @@ class Certificate(NamedTuple):
     @property
     def has_authority_key_id(self) -> bool:
         return _AUTHORITY_KEY_ID_OID in self.extension_by_oid
+
+    def names_issuer(self, ca: Certificate) -> bool:
+        """Whether the issuer's name is that of `ca`, and also the key ID if both certificates have one."""
+        if self.issuer != ca.subject:
+            return False
+        with contextlib.suppress(KeyError, ValueError, IndexError):
+            authority_fields = split_der(split_der(self.extension_by_oid[_AUTHORITY_KEY_ID_OID])[0].content)
+            ca_key_id = split_der(ca.extension_by_oid[_SUBJECT_KEY_ID_OID])[0].content
+            return all(content == ca_key_id for tag, content in authority_fields if tag == _KEY_ID_TAG)
+        return True
 
     @property
     def allows_signatures(self) -> bool:
@@ -137,14 +149,34 @@ def format_name(name: bytes) -> str:
 
 def earliest_expiry(pem: bytes) -> int | None:
     """Return the earliest expiry of the certificates in a PEM file, as Unix time; None if it has none."""
+    return min(_list_expiries(parse_certificates(split_pem(pem))), default=None)
+
+
+def latest_expiry(pem: bytes) -> int | None:
+    """Return the latest expiry of the certificates in a PEM file, as Unix time; None if it has none."""
+    return max(_list_expiries(parse_certificates(split_pem(pem))), default=None)
+
+
+def issuer_expiry(chain_pem: bytes, ca_pem: bytes) -> int | None:
+    """Return until when a CA of a bundle vouches for a chain, as Unix time; None if the bundle is empty.
+
+    Each CA is a trust anchor, so one valid issuer suffices. If the bundle has no issuer, any of its CAs may be in use.
+    """
+    chain = parse_certificates(split_pem(chain_pem))
+    cas = parse_certificates(split_pem(ca_pem))
+    issuers = [ca for ca in cas if any(certificate.names_issuer(ca) for certificate in chain)]
+    return max(_list_expiries(issuers or cas), default=None)
+
+
+def _list_expiries(certificates: Iterable[Certificate]) -> list[int]:
     expiries = []
-    for certificate in parse_certificates(split_pem(pem)):
+    for certificate in certificates:
         with contextlib.suppress(ValueError):
             _not_before, (tag, time), *_ = split_der(certificate.validity)
             if tag == _UTC_TIME_TAG:
                 time = (b"19" if time >= b"50" else b"20") + time
             expiries.append(int(datetime.strptime(time.decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp()))
-    return min(expiries, default=None)
+    return expiries
 
 
 def allows_client_authentication(certificate: bytes) -> bool:

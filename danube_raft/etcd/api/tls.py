@@ -19,7 +19,7 @@ from typing import Any
 from danube_raft.config import Config
 from danube_raft.config.tls.certificates import describe_client_rejection, server_context
 from danube_raft.config.tls.tls_context import TlsContext, read_revoked_serials
-from danube_raft.config.tls.x509 import earliest_expiry, parse_revoked_serials, read_common_name
+from danube_raft.config.tls.x509 import earliest_expiry, latest_expiry, parse_revoked_serials, read_common_name
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.key_file_access import describe_read_error
 from danube_raft.wire.status import CertificateStatus
@@ -128,6 +128,7 @@ class Certificates:
         self.report = {
             "etcd_certificate_expiry_seconds": earliest_expiry(chain_pem),
             "etcd_client_ca_expiry_seconds": earliest_expiry(client_ca_pem),
+            "etcd_client_ca_latest_expiry_seconds": latest_expiry(client_ca_pem),
         }
         return True
 

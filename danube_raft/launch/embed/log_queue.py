@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from _queue import SimpleQueue  # gevent's replacement in `queue` fails between threads
 from contextlib import suppress
 
+from danube_raft.node.system.clocks import Instant
 from danube_raft.wire.status import DroppedLogLines
 
 MAX_QUEUE_RECORDS = 4_096
@@ -36,7 +36,8 @@ class LogQueue:
     """The queued log records of one node."""
 
     def __init__(self) -> None:
-        self.drops: DroppedLogLines = {"log_lines_dropped": 0, "log_dropped_at_ms": 0}
+        self._drop_count = 0
+        self._dropped_at: Instant | None = None
         self._drops_lock = threading.Lock()
         self._records: SimpleQueue[logging.LogRecord | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._deliver_records, name="danube-raft-log", daemon=True)
@@ -59,10 +60,15 @@ class LogQueue:
             self._records.put(record)
             return
         with self._drops_lock:
-            self.drops = {
-                "log_lines_dropped": self.drops["log_lines_dropped"] + 1,
-                "log_dropped_at_ms": time.time_ns() // 1_000_000,
-            }
+            self._drop_count += 1
+            self._dropped_at = Instant.now()
+
+    @property
+    def drops(self) -> DroppedLogLines:
+        """How many records were dropped, and when the last one was."""
+        with self._drops_lock:
+            dropped_at_ms = self._dropped_at.to_unix_ms() if self._dropped_at else 0
+            return {"log_lines_dropped": self._drop_count, "log_dropped_at_ms": dropped_at_ms}
 
     def close(self) -> None:
         """Deliver the queued records, unless the handlers are stalled."""
@@ -73,7 +79,7 @@ class LogQueue:
         reported_count = 0
         while (record := self._records.get()) is not None:
             logging.getLogger(record.name).handle(record)
-            drop_count = self.drops["log_lines_dropped"]
+            drop_count = self._drop_count
             if drop_count > reported_count and self._records.qsize() <= 1:
                 log.warning("dropped %d log lines because a log handler was too slow", drop_count - reported_count)
                 reported_count = drop_count

@@ -35,8 +35,8 @@ from danube_raft.node.key_delivery.channel import (
 from danube_raft.node.key_delivery.cluster_match import describe_cluster_mismatch
 from danube_raft.node.key_delivery.listeners import identify_listener
 from danube_raft.node.key_delivery.log import log, new_limited_log
+from danube_raft.node.system.clocks import monotonic_ms
 from danube_raft.node.transport.client_port import resolve_listen_address
-from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.storage.cluster_key_file import read_delivered_keys, save_delivered_keys
 from danube_raft.wire.credentials import ClusterKey, parse_keys
 from danube_raft.wire.key_delivery import ConfirmNoKey, DeliverKey, DeliveryMessage, KeyWanted, TicketReply

@@ -15,12 +15,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from danube_raft.config import Config, is_same_address
-from danube_raft.config.tls.x509 import earliest_expiry
+from danube_raft.config.tls.x509 import earliest_expiry, issuer_expiry
 from danube_raft.node.key_delivery.channel import ChannelFailed, NotListening, OtherProtocol, PeerChannel, run_exchange
 from danube_raft.node.key_delivery.cluster_match import describe_cluster_mismatch
 from danube_raft.node.key_delivery.listeners import ListenerKind, identify_listener
 from danube_raft.node.key_delivery.log import log, new_limited_log
-from danube_raft.node.transport.loop import monotonic_ms
+from danube_raft.node.system.clocks import monotonic_ms
 from danube_raft.wire.credentials import ClusterKey, encode_key_file
 from danube_raft.wire.key_delivery import DeliverKey, KeyWanted, TicketReply
 from danube_raft.wire.status import KeyDeliveryStatus
@@ -48,6 +48,7 @@ class KeySender:
         self._last_cause_by_address: dict[str, str] = {}
         self._failure_by_address: dict[str, str] = {}
         self._certificate_expiry: int | None = None
+        self._ca_expiry: int | None = None
         self._is_closed = threading.Event()
         threading.Thread(target=self._run, name="key-sender", daemon=True).start()
 
@@ -62,6 +63,8 @@ class KeySender:
             status["key_delivery_error"] = failures
         if expiry := self._certificate_expiry:
             status["raft_certificate_expiry_seconds"] = expiry
+        if expiry := self._ca_expiry:
+            status["raft_ca_expiry_seconds"] = expiry
         return status
 
     def close(self) -> None:
@@ -95,7 +98,12 @@ class KeySender:
         """Nothing else would reveal an expired certificate until a node needs the key."""
         paths = (self._config.raft_cert_file, self._config.raft_client_cert_file)
         with suppress(OSError):
-            self._certificate_expiry = earliest_expiry(b"\n".join(Path(path).read_bytes() for path in paths if path))
+            chain_pems = [Path(path).read_bytes() for path in paths if path]
+            self._certificate_expiry = earliest_expiry(b"\n".join(chain_pems))
+            if self._config.raft_ca_file:
+                ca_pem = Path(self._config.raft_ca_file).read_bytes()
+                ca_expiries = [issuer_expiry(chain_pem, ca_pem) for chain_pem in chain_pems]
+                self._ca_expiry = min(filter(None, ca_expiries), default=None)
 
     def _serve_recipient(self, address: str) -> None:
         cause = self._deliver(address)

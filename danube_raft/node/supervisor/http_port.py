@@ -35,7 +35,7 @@ from danube_raft.errors import PortInUse
 from danube_raft.net import bind_tcp_socket
 from danube_raft.node.supervisor.health import check_health, check_readiness, check_stop
 from danube_raft.node.supervisor.view import NodeView
-from danube_raft.node.transport.loop import monotonic_ms
+from danube_raft.node.system.clocks import monotonic_ms
 
 IO_TIMEOUT_S = 2.0
 MAX_REQUEST_HEAD_BYTES = 8_192

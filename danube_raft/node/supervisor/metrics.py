@@ -24,6 +24,7 @@ from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG, PROCESSES, SUPERV
 from danube_raft.node.histogram import BUCKET_BOUNDS_S
 from danube_raft.node.supervisor import etcd_metrics
 from danube_raft.node.supervisor.view import NodeView, ProcessView
+from danube_raft.node.system.clocks import monotonic_ms
 from danube_raft.node.system.memory import read_counters, read_process_memory_bytes
 from danube_raft.process_stat import read_process_stat
 from danube_raft.version import __version__
@@ -87,6 +88,12 @@ GAUGES = {
         ),
         "backup_interval_seconds": "Configured interval between backups (backup_ms), in seconds.",
         "backup_bytes": "Size of the latest backup in backup_dir, in bytes.",
+        "raft_certificate_expiry_seconds": (
+            "Earliest expiry of the certificates in raft_cert_file and raft_client_cert_file, as Unix time in seconds."
+        ),
+        "raft_ca_expiry_seconds": (
+            "Expiry of the CA in raft_ca_file that issued the node's peer certificates, as Unix time in seconds."
+        ),
     },
 }
 """For each process, the help text by metric name. The name is also the key in the process's report."""
@@ -190,7 +197,11 @@ class NodeCollector(Collector):
         help_text = "1 if the alarm is active, otherwise 0. Writes fail until the alarm is disarmed."
         yield _gauge("alarm_active", help_text, alarm=[(alarm, alarm in alarms) for alarm in ("nospace", "corrupt")])
 
-        supervisor_report = {**self._backup_report(), **self._view.dropped_log_lines()}
+        supervisor_report = {
+            **self._backup_report(),
+            **self._view.dropped_log_lines(),
+            **self._view.key_delivery_status(),
+        }
         reports_by_process: dict[str, Mapping[str, Any]] = {**reports, SUPERVISOR: supervisor_report}
         for metric_factory, metrics in ((_gauge, GAUGES), (_counter, COUNTERS), (_histogram, HISTOGRAMS)):
             for process, help_texts in metrics.items():
@@ -252,7 +263,7 @@ class NodeCollector(Collector):
 
 def _current_report(process: ProcessView) -> ProcessStatus:
     """The last report of a process. If the process hangs, its count of spare voters may be too high, and is omitted."""
-    if not process.report_wall_ms or abs(1_000 * time.time() - process.report_wall_ms) <= process.watchdog_timeout_ms:
+    if process.reported_at is None or monotonic_ms() - process.reported_at <= process.watchdog_timeout_ms:
         return process.report
     report = process.report.copy()
     report.pop("spare_voters", None)

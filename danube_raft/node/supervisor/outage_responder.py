@@ -20,10 +20,11 @@ from danube_raft.errors import NoLeader, PortInUse
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import AUTHENTICATOR, CLIENTS, SUPERVISOR, FromClient, Handler, OpenPort
 from danube_raft.node.readiness import WAITING_FOR_DISK
+from danube_raft.node.system.clocks import monotonic_ms
 from danube_raft.node.transport.authenticator import Authenticator, ConnectionLimit
 from danube_raft.node.transport.client_port import ClientPort, ConnectionCounter
 from danube_raft.node.transport.local_edge import close_context, open_context
-from danube_raft.node.transport.loop import Endpoint, Loop, monotonic_ms
+from danube_raft.node.transport.loop import Endpoint, Loop
 from danube_raft.wire import codec
 from danube_raft.wire.client import REQUEST_ID, VERSION, is_request
 

@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.supervisor.watchdog import DiskWaitDetector, Inspector
-from danube_raft.node.transport.loop import monotonic_ms
+from danube_raft.node.system.clocks import monotonic_ms
 
 CHECK_INTERVAL_MS = 1_000
 MAX_SILENCE_MS = 2_000

@@ -51,11 +51,11 @@ from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import DOWN, STOPPING, NodeView, ProcessView, Restart
 from danube_raft.node.supervisor.watchdog import Watchdog, watchdog_timeouts_ms
 from danube_raft.node.system.child_process import PROGRESS, RESULT, format_message, send_request
+from danube_raft.node.system.clocks import Instant, monotonic_ms
 from danube_raft.node.system.fork_server import ChildProcess, ForkServer
 from danube_raft.node.system.memory import SystemMemory
 from danube_raft.node.system.output import child_stderr_fd
 from danube_raft.node.transport.local_edge import LocalEdge, internal_client_address, ipc_address, open_context
-from danube_raft.node.transport.loop import monotonic_ms, wall_clock_ms
 from danube_raft.node.transport.socket_dir import choose_socket_dir, clear_run_dir, redirect_local_socket
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import features
@@ -148,7 +148,7 @@ class Supervisor:
     def _run_boot_epochs(self) -> int:
         try:
             while (outcome := self._start_and_monitor_processes()) is not None:
-                self._view.record_exit(Restart(outcome.reason, wall_clock_ms(), *self._failure))
+                self._view.record_exit(Restart(outcome.reason, *self._failure))
                 self._systemd.notify_status(f"restarting: {outcome.reason}")
                 with self._explain_disk_wait():
                     self._kill_children()
@@ -322,7 +322,7 @@ class Supervisor:
     def _monitor_etcd_process(self, now: int) -> None:
         try:
             if restart := self._etcd_process.monitor(now, self._start_child):
-                self._view.count_restart(restart._replace(wall_ms=wall_clock_ms()))
+                self._view.count_restart(restart)
                 self._fail_if_etcd_port_cannot_open()
         except errors.Fatal:
             # Without its files, the node must keep its core processes even if the etcd process cannot start again.
@@ -391,7 +391,7 @@ class Supervisor:
             if isinstance(message, ProgressReport):
                 child.view.record_progress(now, message.activity)
             elif isinstance(message, StatusReport):
-                self._view.record_report(child.view, cast("ProcessStatus", message.status), wall_clock_ms())
+                self._view.record_report(child.view, cast("ProcessStatus", message.status), Instant.now())
             elif isinstance(message, Faults):
                 child.view.faults = message
             elif isinstance(message, Ready):

@@ -13,6 +13,7 @@ from danube_raft.node.boot import Identity
 from danube_raft.node.condition import Condition
 from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.readiness import Reason, missing_member_reasons
+from danube_raft.node.system.clocks import Instant
 from danube_raft.node.system.output import OutputRelay
 from danube_raft.node.transport.loopback import LoopbackClient
 from danube_raft.wire.local import Faults
@@ -43,7 +44,6 @@ class Restart(NamedTuple):
 
     reason: str = ""
     """The full, human-readable description."""
-    wall_ms: int = 0
     process: str = ""
     """The process that failed; empty if none did."""
     cause: str = ""
@@ -70,7 +70,7 @@ class ProcessView:
         """The CPU time at the last progress report; None until it has been measured."""
         self.report: ProcessStatus = {}
         """The latest status report from the process."""
-        self.report_wall_ms = 0
+        self.reported_at: int | None = None
         self.faults = Faults()
         self.activity = ""
         """A human-readable description of the current long operation and its progress, if any."""
@@ -124,11 +124,13 @@ class NodeView:
         self.restarts = 0
         """The number of restarts of the core processes and of the etcd process."""
         self.last_restart = Restart()
+        self._restarted_at: Instant | None = None
         self.stopped_boot_epoch = 0
         """The last boot epoch that ended with a requested shutdown; 0 if none is known."""
         self.exit_reason = ""
         """Why the core processes last exited."""
-        self._last_job_failure_times: JobFailures = {}
+        self._snapshot_failed_at: Instant | None = None
+        self._digest_failed_at: Instant | None = None
         self.backup: BackupStatus = {}
         """Backup statistics; empty if scheduled backups are disabled."""
         self.log_relay: OutputRelay | None = None
@@ -153,16 +155,17 @@ class NodeView:
 
     def count_restart(self, restart: Restart) -> None:
         self.last_restart = restart
+        self._restarted_at = Instant.now()
         self.restarts += 1
 
-    def record_report(self, process: ProcessView, report: ProcessStatus, wall_ms: int) -> None:
+    def record_report(self, process: ProcessView, report: ProcessStatus, now: Instant) -> None:
         """Store the newest status of a process, and the time if it shows that a background job has failed."""
         if report.get("snapshots_failed", 0) > process.report.get("snapshots_failed", 0):
-            self._last_job_failure_times = self._last_job_failure_times | {"snapshots_failed_at_ms": wall_ms}
+            self._snapshot_failed_at = now
         if report.get("digests_failed", 0) > process.report.get("digests_failed", 0):
-            self._last_job_failure_times = self._last_job_failure_times | {"digests_failed_at_ms": wall_ms}
+            self._digest_failed_at = now
         process.report = report
-        process.report_wall_ms = wall_ms
+        process.reported_at = now.monotonic_ms
 
     def describe_wait(self, status: ProcessStatus) -> str:
         """Describe what a node that is not ready is waiting for, given the status of its core processes."""
@@ -189,15 +192,23 @@ class NodeView:
             "restarts": self.restarts,
             "restart_reason": self.last_restart.reason,
             "restart_code": self.last_restart.code,
-            "restart_at_ms": self.last_restart.wall_ms,
+            "restart_at_ms": self._restarted_at.to_unix_ms() if self._restarted_at else 0,
             "etcd_unready": self.etcd_unready_reason.text,
             "etcd_unready_remedy": self.etcd_unready_reason.remedy,
             **self.key_delivery_status(),
-            **self._last_job_failure_times,
+            **self._job_failures(),
             **self.backup,
             **self._etcd_status(),
             **self.dropped_log_lines(),
         }
+
+    def _job_failures(self) -> JobFailures:
+        failures: JobFailures = {}
+        if self._snapshot_failed_at:
+            failures["snapshots_failed_at_ms"] = self._snapshot_failed_at.to_unix_ms()
+        if self._digest_failed_at:
+            failures["digests_failed_at_ms"] = self._digest_failed_at.to_unix_ms()
+        return failures
 
     def dropped_log_lines(self) -> DroppedLogLines:
         """The log lines that all processes of the node have dropped."""
@@ -207,7 +218,11 @@ class NodeView:
         """The connection and certificate keys of the etcd process's report that have a value."""
         status: EtcdStatus = {}
         for process in self.etcd:
-            for name in ("etcd_certificate_expiry_seconds", "etcd_client_ca_expiry_seconds"):
+            for name in (
+                "etcd_certificate_expiry_seconds",
+                "etcd_client_ca_expiry_seconds",
+                "etcd_client_ca_latest_expiry_seconds",
+            ):
                 if expiry := process.report.get(name):
                     status[name] = expiry
             if error := process.report.get("etcd_reload_error"):

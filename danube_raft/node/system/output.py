@@ -31,6 +31,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TextIO
 
+from danube_raft.node.system.clocks import Instant
 from danube_raft.wire.status import DroppedLogLines
 
 PIPE_BYTES = 1 << 20
@@ -88,7 +89,8 @@ class OutputRelay:
         self.fd = self._target_fd
         self.drop_counter_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._describe_drops = describe_drops
-        self._drops: DroppedLogLines = {"log_lines_dropped": 0, "log_dropped_at_ms": 0}
+        self._drop_count = 0
+        self._dropped_at: Instant | None = None
         self._drops_lock = threading.Lock()
         self._reported_drop_count = 0
         self._copied_line_count = 0
@@ -108,12 +110,12 @@ class OutputRelay:
 
     def read_drops(self) -> DroppedLogLines:
         """Return how many lines all processes have dropped, and when this method last saw an increase. Thread-safe."""
-        with self._drops_lock, suppress(BlockingIOError):
-            self._drops = {
-                "log_lines_dropped": self._drops["log_lines_dropped"] + os.eventfd_read(self.drop_counter_fd),
-                "log_dropped_at_ms": time.time_ns() // 1_000_000,
-            }
-        return self._drops
+        with self._drops_lock:
+            with suppress(BlockingIOError):
+                self._drop_count += os.eventfd_read(self.drop_counter_fd)
+                self._dropped_at = Instant.now()
+            dropped_at_ms = self._dropped_at.to_unix_ms() if self._dropped_at else 0
+            return {"log_lines_dropped": self._drop_count, "log_dropped_at_ms": dropped_at_ms}
 
     def _copy_lines(self) -> None:
         # With `stty tostop`, a write from a background job would otherwise stop the whole process.

@@ -29,12 +29,12 @@ from zmq.utils import z85
 
 from danube_raft.errors import Fatal
 from danube_raft.log_rate_limiter import LogRateLimiter
+from danube_raft.node.system.clocks import monotonic_ms
 from danube_raft.node.system.descriptors import (
     count_open_descriptors,
     max_client_port_descriptors,
     read_descriptor_limit,
 )
-from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.wire.address import split_host_port
 from danube_raft.wire.credentials import JOINING_NODE_KEY_LABEL, ClusterKey, NodeKeys, derive_secret, public_key
 

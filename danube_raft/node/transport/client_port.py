@@ -43,11 +43,11 @@ from danube_raft.node.handler import (
     FromClient,
     OpenPort,
 )
+from danube_raft.node.system.clocks import monotonic_ms
 from danube_raft.node.system.descriptors import max_client_port_connections, read_descriptor_limit
 from danube_raft.node.system.host import UNIX_PEER_HOST
 from danube_raft.node.transport.authenticator import INTERNAL_ZAP_DOMAIN, require_authentication
 from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD_MASK, bind_or_connect
-from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.storage.files import make_private
 from danube_raft.wire import codec
 from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys

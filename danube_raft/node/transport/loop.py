@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import os
 import select
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
@@ -29,6 +28,7 @@ import zmq
 
 from danube_raft.config import NEVER, Config
 from danube_raft.node.handler import SUPERVISOR, Handler
+from danube_raft.node.system.clocks import monotonic_ms
 from danube_raft.node.transport.local_edge import LocalEdge
 from danube_raft.wire.local import Faults, ProgressReport, Ready, StatusReport, Stop
 
@@ -40,7 +40,6 @@ BACKLOG_WAIT_MS = 10
 MAX_BACKLOG_DRAIN_MS = 50
 """Maximum time to receive after a pause. A leader's timers must not wait longer: it has heartbeats to send."""
 # CLOCK_BOOTTIME counts the time while the machine is suspended. Not every system has it.
-_CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 class Endpoint(Protocol):
@@ -95,19 +94,6 @@ def drain(endpoint: Endpoint, max_frames: int = 1_000) -> Iterator[Any]:
         if messages is None:
             return
         yield from messages
-
-
-def monotonic_ms() -> int:
-    """Return the handlers' clock, in ms.
-
-    It keeps running while the machine is suspended, so that the last heartbeat correctly appears old after a resume.
-    """
-    return time.clock_gettime_ns(_CLOCK_ID) // 1_000_000
-
-
-def wall_clock_ms() -> int:
-    """Return the Unix time in ms. It can jump, so it is only for timestamps."""
-    return time.time_ns() // 1_000_000
 
 
 class Loop:

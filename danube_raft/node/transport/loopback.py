@@ -19,9 +19,9 @@ import zmq
 
 from danube_raft.errors import NoConnection, Timeout, from_wire
 from danube_raft.node.handler import SUPERUSER, pack_caller
+from danube_raft.node.system.clocks import monotonic_ms
 from danube_raft.node.transport.authenticator import set_credentials
 from danube_raft.node.transport.local_edge import LOCAL_RECONNECT_INTERVAL_MS, bind_or_connect
-from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.wire import client
 from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
 from danube_raft.wire.declarations import Operation, ResultT

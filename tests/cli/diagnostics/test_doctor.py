@@ -182,6 +182,22 @@ def test_healthy_cluster_has_no_problems_or_warnings(healthy_survey):
             "warning",
             "raft_client_cert_file of host2:7750 expires on 1970-01-02",
         ),
+        ("diagnostics", {"raft_ca_expiry_seconds": 1}, "certificates", "problem", "raft_ca_file of host2:7750 expired"),
+        (
+            "diagnostics",
+            {"etcd_client_ca_expiry_seconds": 1, "etcd_client_ca_latest_expiry_seconds": 2**32},
+            "certificates",
+            "warning",
+            "another CA in the file is valid until 2106",
+        ),
+        (
+            "diagnostics",
+            {"etcd_client_ca_expiry_seconds": 1, "etcd_client_ca_latest_expiry_seconds": 2},
+            "certificates",
+            "problem",
+            "expired on 1970-01-01",
+        ),
+        ("diagnostics", {"snapshots_failed_at_ms": 10**9, "wall_ms": 10**6}, "jobs", "warning", "clock was set back"),
         ("diagnostics", {"etcd_reload_error": "mismatch"}, "certificates", "warning", "mismatch"),
         (
             "diagnostics",

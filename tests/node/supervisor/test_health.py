@@ -18,7 +18,7 @@ from danube_raft.node.supervisor import http_port as port_module
 from danube_raft.node.supervisor.health import check_health, check_readiness
 from danube_raft.node.supervisor.http_port import MAX_CONNECTIONS, HealthPort
 from danube_raft.node.supervisor.view import MODULE_IMPORT_TIMEOUT_MS, STOPPING, NodeView, ProcessView, Restart
-from danube_raft.node.transport.loop import monotonic_ms
+from danube_raft.node.system.clocks import monotonic_ms
 from danube_raft.node.transport.loopback import LoopbackClient
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE
 from tests.support.client.fake_node import DROP, FakeNode

@@ -1,6 +1,8 @@
 """The metrics of a node, from the reports of the real handlers, parsed as Prometheus does."""
 
 import os
+import random
+import time
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -12,6 +14,7 @@ from danube_raft.node.histogram import BUCKET_BOUNDS_S, Histogram
 from danube_raft.node.supervisor.etcd_metrics import ETCD_METRIC_ALIASES
 from danube_raft.node.supervisor.metrics import COUNTERS, GAUGES, HISTOGRAMS, render
 from danube_raft.node.supervisor.view import NodeView, ProcessView, Restart
+from danube_raft.node.system.clocks import Instant, monotonic_ms, wall_clock_ms
 from danube_raft.wire import local
 from danube_raft.wire.status import ConsensusStatus, EtcdStatus, KvStatus, LogStatus
 from scripts.reference.metrics import list_declared_metrics
@@ -222,7 +225,22 @@ def test_exported_buckets_are_cumulative(monitored):
 
 
 def test_diagnostics_have_the_time_of_the_last_failed_snapshot(monitored):
-    for wall_ms, failed in enumerate((0, 1, 2, 2), 100):
-        monitored.view.record_report(monitored.processes[2], {"snapshots_failed": failed, "digests_failed": 0}, wall_ms)
-    assert monitored.view.diagnostics()["snapshots_failed_at_ms"] == 102
+    start = Instant.now()
+    for elapsed_ms, failed in enumerate((0, 1, 2, 2)):
+        now = Instant(start.monotonic_ms + elapsed_ms, start.wall_ms + elapsed_ms)
+        monitored.view.record_report(monitored.processes[2], {"snapshots_failed": failed, "digests_failed": 0}, now)
+    assert monitored.view.diagnostics()["snapshots_failed_at_ms"] == start.wall_ms + 2
     assert "digests_failed_at_ms" not in monitored.view.diagnostics()
+
+
+def test_ages_in_diagnostics_do_not_change_when_the_clock_is_set(monitored, monkeypatch):
+    view = monitored.view
+    started_at = monotonic_ms()
+    view.count_restart(Restart("it broke"))
+    view.record_report(monitored.processes[2], {"snapshots_failed": 1, "digests_failed": 1}, Instant.now())
+    real_time_ns = time.time_ns
+    for step_ns in random.Random(1).sample(range(-(10**17), 10**17), 20):
+        monkeypatch.setattr(time, "time_ns", lambda step_ns=step_ns: real_time_ns() + step_ns)
+        for name in ("restart_at_ms", "snapshots_failed_at_ms", "digests_failed_at_ms"):
+            age_ms = -view.diagnostics()[name] + wall_clock_ms()
+            assert -1_000 < age_ms < monotonic_ms() - started_at + 1_000

@@ -341,7 +341,9 @@ def _metrics():
     from danube_raft.node.supervisor.metrics import NodeCollector
 
     processes = [
-        SimpleNamespace(name=name, pid=os.getpid(), ready=True, report_wall_ms=0, report=_FullReport())
+        SimpleNamespace(
+            name=name, pid=os.getpid(), ready=True, report_wall_ms=0, reported_at=None, report=_FullReport()
+        )
         for name in (LOG, CONSENSUS, KV, "etcd")
     ]
     backup = {"backup_ms": 1, "backup_at_ms": 1, "backup_bytes": 1, "backups_failed": 0}
@@ -356,6 +358,7 @@ def _metrics():
         report=lambda _: {"full": True},
         condition=Condition.from_status({"full": True}),
         dropped_log_lines=lambda: {"log_lines_dropped": 0},
+        key_delivery_status=lambda: {"raft_certificate_expiry_seconds": 1, "raft_ca_expiry_seconds": 1},
         last_restart=SimpleNamespace(process="etcd", cause="PortInUse"),
     )
     return {
