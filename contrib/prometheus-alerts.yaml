@@ -301,7 +301,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A peer certificate of {{ $labels.instance }} expires within 14 days or has expired"
-          description: Renew raft_cert_file, and raft_client_cert_file if it is set. Otherwise no node can be added or replaced.
+          description: Renew raft_cert_file and any raft_client_cert_file, or no node can be added or replaced.
 
       - alert: DanubeRaftPeerCaExpires
         expr: danube_raft_raft_ca_expiry_seconds - time() < 14 * 86400
@@ -309,4 +309,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The peer CA of {{ $labels.instance }} expires within 14 days or has expired"
-          description: Add a new CA to raft_ca_file on every node, then reissue the peer certificates. Otherwise no node can be added or replaced.
+          description: Add a new CA to raft_ca_file on every node, then reissue the peer certificates.

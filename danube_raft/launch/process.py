@@ -5,8 +5,8 @@ The arguments identify the process in `ps`; the directory is there for no other 
 it closes. The child also arranges for the kernel to kill it if the supervisor dies.
 
 SIGINT, SIGTERM and SIGHUP are ignored, because a terminal or systemd sends them to all processes of the node at once
-and the supervisor coordinates the shutdown. SIGUSR1 dumps the stacks of all threads; the supervisor sends it before
-killing a stalled process.
+and the supervisor coordinates the shutdown. SIGUSR1 dumps the stacks of all threads. So does `STALL_DUMP_SIGNAL`, which
+the supervisor sends before killing a stalled process.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from danube_raft.node.system.allocation_failure import exit_if_out_of_memory
 from danube_raft.node.system.allocator import configure_allocator, trim_heap_periodically
 from danube_raft.node.system.child_process import prepare_child, read_request
 from danube_raft.node.system.output import open_dropping_stream
+from danube_raft.node.system.signals import STALL_DUMP_SIGNAL
 from danube_raft.node.transport.local_edge import LocalEdge, close_context, ipc_address, open_context
 from danube_raft.node.transport.loop import Endpoint, Loop
 from danube_raft.wire.local import FailureReport
@@ -130,6 +131,13 @@ def run(process_name: str, boot: Boot) -> int:
     return 0
 
 
+def _register_stack_dumps() -> None:
+    # This dump works in a stalled process, but can crash a running one, because it reads the stacks without the GIL.
+    faulthandler.register(STALL_DUMP_SIGNAL, all_threads=True)
+    signal.signal(signal.SIGUSR1, lambda _number, _frame: faulthandler.dump_traceback(file=2))
+    signal.siginterrupt(signal.SIGUSR1, False)
+
+
 def _prepare_and_run(process_name: str, data_dir: str) -> int:
     os.umask(0o077)
     configure_allocator()
@@ -140,7 +148,7 @@ def _prepare_and_run(process_name: str, data_dir: str) -> int:
     boot = Boot.from_request(read_request())
     prepare_child(f"dr-{process_name}", boot.pid)
     faulthandler.enable()
-    faulthandler.register(signal.SIGUSR1, all_threads=True)
+    _register_stack_dumps()
 
     if boot.drop_counter_fd is not None:
         sys.stderr = open_dropping_stream(

@@ -7,6 +7,7 @@ from contextlib import closing
 
 import pytest
 
+from danube_raft.node.system.signals import STALL_DUMP_SIGNAL
 from danube_raft.node.system.unused_signals import UNUSED_SIGNALS
 from tests.support.nodes.real_cluster import RealCluster
 
@@ -52,7 +53,7 @@ def test_no_process_of_a_node_exits(tmp_path):
         (node,) = cluster.nodes
         cluster.restart(node)
         with node.store() as store:
-            for signum in UNUSED_SIGNALS:
+            for signum in set(UNUSED_SIGNALS) - {STALL_DUMP_SIGNAL}:
                 node.signal(signum)
                 store.put("/signal", int(signum))
             assert store.diagnostics()["restarts"] == 0

@@ -17,7 +17,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import signal
 import subprocess
 from pathlib import Path
 from typing import cast
@@ -55,6 +54,7 @@ from danube_raft.node.system.clocks import Instant, monotonic_ms
 from danube_raft.node.system.fork_server import ChildProcess, ForkServer
 from danube_raft.node.system.memory import SystemMemory
 from danube_raft.node.system.output import child_stderr_fd
+from danube_raft.node.system.signals import STALL_DUMP_SIGNAL
 from danube_raft.node.transport.local_edge import LocalEdge, internal_client_address, ipc_address, open_context
 from danube_raft.node.transport.socket_dir import choose_socket_dir, clear_run_dir, redirect_local_socket
 from danube_raft.storage.data_dir import DataDir
@@ -478,7 +478,7 @@ class Supervisor:
 
     def _dump_stacks(self, child: Child, now: int) -> str:
         log.warning("%s (pid %d) is not making progress; dumping its stack traces", child.name, child.process.pid)
-        child.process.send_signal(signal.SIGUSR1)
+        child.process.send_signal(STALL_DUMP_SIGNAL)
         with contextlib.suppress(subprocess.TimeoutExpired):
             child.process.wait(STACK_DUMP_WAIT_MS / 1000)
         return f"{child.name} (pid {child.process.pid}) made no progress for {now - child.view.last_progress_at} ms"

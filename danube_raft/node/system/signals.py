@@ -21,6 +21,8 @@ import threading
 
 SIGHUP_EXIT_CODE = 128 + 1
 """The exit code after SIGHUP, as a shell reports it."""
+STALL_DUMP_SIGNAL = signal.SIGRTMIN
+"""Makes a stalled child dump its stacks. Other tools must not send it by accident, so it is not SIGUSR1."""
 PARENT_CHECK_INTERVAL_MS = 500
 """How often a node checks that the embedding application is still alive."""
 
