@@ -24,6 +24,7 @@ low-water mark, so such a serial with a revision from after the expiry is no dup
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterable
 
 from danube_raft.kv import limits
@@ -39,7 +40,8 @@ class ExpiredSessions:
     __slots__ = ("_by_id", "horizon")
 
     def __init__(self, sessions: Iterable[ExpiredSession] = (), horizon: int = 0) -> None:
-        self._by_id = {session[0]: session for session in sessions}
+        self._by_id = OrderedDict((session[0], session) for session in sessions)
+        """A plain dict would scan the slots of all forgotten sessions to find the oldest."""
         self.horizon = horizon
 
     def __len__(self) -> int:
@@ -58,7 +60,7 @@ class ExpiredSessions:
         self._by_id[session_id] = session_id, low_water, next_serial, revision
 
         if len(self._by_id) > limits.MAX_EXPIRED_SESSIONS:
-            _, _, _, expiry_revision = self._by_id.pop(next(iter(self._by_id)))
+            _, (_, _, _, expiry_revision) = self._by_id.popitem(last=False)
             self.horizon = max(self.horizon, expiry_revision + 1)
 
     def remove(self, session_id: SessionId) -> None:

@@ -6,7 +6,7 @@ item take constant time, unless they change the set of lengths.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Hashable, Iterable
 from typing import Generic, TypeVar
 
@@ -27,8 +27,10 @@ class PrefixTable(Generic[T]):
     """Items, each under one or more prefixes."""
 
     def __init__(self) -> None:
-        self._items_by_prefix: dict[str, dict[T, None]] = {}
-        """An ordered set of items for each prefix, normalized with `normalize_key`."""
+        self._items_by_prefix: dict[str, OrderedDict[T, None]] = {}
+        """An ordered set of items for each prefix, normalized with `normalize_key`.
+
+        With a plain dict, `find` would also scan the slots of all removed items."""
         self._prefix_count_by_length: Counter[int] = Counter()
         self._sorted_prefix_lengths: list[int] = []
         """The distinct lengths of the prefixes, sorted."""
@@ -36,7 +38,7 @@ class PrefixTable(Generic[T]):
     def add(self, item: T, prefixes: Iterable[AnyKey]) -> None:
         """Add an item under distinct prefixes."""
         for prefix in map(normalize_key, prefixes):
-            self._items_by_prefix.setdefault(prefix, {})[item] = None
+            self._items_by_prefix.setdefault(prefix, OrderedDict())[item] = None
             self._update_prefix_length_count(len(prefix), 1)
 
     def remove(self, item: T, prefixes: Iterable[AnyKey]) -> None:

@@ -26,7 +26,7 @@ replaced with nil. A retry still gets the revision and version of the write.
 from __future__ import annotations
 
 import gc
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final, final
 
@@ -70,7 +70,7 @@ class SessionState:
 
 
 class Sessions:
-    """All sessions, least recently used first. A write removes its session and reinserts it at the end."""
+    """All sessions, least recently used first. A write moves its session to the end."""
 
     __slots__ = (
         "_by_id",
@@ -83,7 +83,8 @@ class Sessions:
     )
 
     def __init__(self) -> None:
-        self._by_id: dict[SessionId, CompactSession | SessionState] = {}
+        self._by_id: OrderedDict[SessionId, CompactSession | SessionState] = OrderedDict()
+        """A plain dict would scan the slots of all moved and dropped sessions to find the oldest."""
         self.expired = ExpiredSessions()
         self._expiry_revision: int | None = None
         """The revision before the current entry, or None if a dropped session leaves no trace."""
@@ -178,7 +179,8 @@ class Sessions:
         if existing_session is None:
             session = self._create(session_id, serial, seen_revision, now_ms)
         else:
-            session = _to_full_session(self._by_id.pop(session_id))
+            session = _to_full_session(existing_session)
+            self._by_id.move_to_end(session_id)
         session.last_used_ms = now_ms
         if low_water > session.low_water:
             self._discard_acknowledged_results(session, low_water)
@@ -219,7 +221,8 @@ class Sessions:
 
     def cache_result(self, session_id: SessionId, serial: int, result: Result, now_ms: int) -> None:
         """Cache the result of a write for which `deduplicate` returned None."""
-        session = self._by_id.pop(session_id)
+        session = self._by_id[session_id]
+        self._by_id.move_to_end(session_id)
         if type(session) is not SessionState:
             if tuple not in map(type, result[RESULT_FIELDS_INDEX]):
                 self._by_id[session_id] = (now_ms, serial, result)

@@ -95,7 +95,8 @@ class _WatchGroup:
 
     def __init__(self, selection: Selection) -> None:
         self.selection = selection
-        self.synced_watches: dict[Hashable, _Watch] = {}
+        self.synced_watches: OrderedDict[Hashable, _Watch] = OrderedDict()
+        """With a plain dict, every event would also scan the slots of all closed watches."""
         self.unsynced_by_cursor: dict[Cursor, dict[Hashable, _Watch]] = {}
         self.pending_events: list[WireEvent] = []
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Generic, Protocol, TypeVar
 
@@ -133,8 +134,8 @@ class PendingRequests(Generic[K]):
         limit.queues.append(self)
         self.waiting_commands = 0
         self.waiting_bytes = 0
-        self._requests: dict[int, tuple[K, ClientRequest]] = {}
-        """Requests by waiter ID, in arrival order."""
+        self._requests: OrderedDict[int, tuple[K, ClientRequest]] = OrderedDict()
+        """Requests by waiter ID, in arrival order. Scanning a plain dict would cost as much as the last burst."""
         self._deadline_heap: list[tuple[int, int]] = []
         """A heap of (deadline, waiter ID). Entries of removed requests are discarded lazily."""
         self._last_waiter_id = 0

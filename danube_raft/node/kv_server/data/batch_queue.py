@@ -25,7 +25,7 @@ Invariants:
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterator
 from itertools import count
 from operator import attrgetter
@@ -153,7 +153,7 @@ class BatchQueue:
         self._open_renewals = Batch(RENEWALS_NUMBER)
         self._closed_batches: list[Batch] = []
         self.queued: deque[Batch] = deque()
-        self._in_flight: dict[int, Batch] = {}
+        self._in_flight: OrderedDict[int, Batch] = OrderedDict()
         """By seq, in ascending order."""
         self.window = ProposalWindow(config.batch_max_bytes)
 
