@@ -122,8 +122,13 @@ def list_leases(settings: Settings) -> None:
 
 
 def _show_leases(leases: list[LeaseInfo], settings: Settings, json_output: object) -> None:
-    rows = [(info.lease, f"{info.ttl_ms / 1_000:g} s", f"{info.left_ms / 1_000:g} s", info.keys) for info in leases]
+    rows = [(info.lease, _format_seconds(info.ttl_ms), _format_seconds(info.left_ms), info.keys) for info in leases]
     lines = [
         f"{lease}\tleft: {remaining_ttl} of {ttl}\tkeys: {key_count}" for lease, ttl, remaining_ttl, key_count in rows
     ]
     show(settings.format(), json_output, ("LEASE", "TTL", "LEFT", "KEYS"), rows, lines)
+
+
+def _format_seconds(duration_ms: int) -> str:
+    """Format a duration exactly. The unit is always seconds, because scripts parse it."""
+    return f"{duration_ms / 1_000:.3f}".rstrip("0").removesuffix(".") + " s"

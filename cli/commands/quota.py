@@ -34,13 +34,14 @@ def show(settings: Settings, consistency: CopyConsistencyOption = CopyConsistenc
     """Show the quota, the size of the store, and the ten largest prefixes.
 
     LIVE is the size of the current values. HISTORY is the size of past versions and deleted keys, which `danube-raft
-    compact` frees.
+    compact` frees. Leases belong to no prefix, and are listed below the prefixes.
     """
-    from ..diagnostics.space import describe_usage
+    from ..diagnostics.space import describe_leases, describe_usage
 
     output_format = settings.format()
     prefixes = None
     groups = None
+    lease_count = 0
     with settings.store() as store, explain_consistency(consistency, "result"):
         quota = store.quota(consistency=consistency.value)
         try:
@@ -51,11 +52,16 @@ def show(settings: Settings, consistency: CopyConsistencyOption = CopyConsistenc
             warn("cannot list the largest prefixes, because the node runs release 0.7.0 or older")
         except DanubeRaftError as error:
             warn(f"cannot list the largest prefixes: {error}")
+        if output_format is not Format.JSON:
+            with suppress(DanubeRaftError):
+                lease_count = store.status().get("leases", 0)
 
     if output_format is Format.JSON:
         show_json({**quota, "prefixes": prefixes, "prefix_groups": groups})
         return
     show_result(output_format, dict(quota), describe_usage(quota))
+    # Scripts parse stdout as a single result, so the details go to stderr.
+    sys.stdout.flush()
     if groups:
         rows = [
             (
@@ -66,9 +72,9 @@ def show(settings: Settings, consistency: CopyConsistencyOption = CopyConsistenc
             )
             for size in groups
         ]
-        sys.stdout.flush()
-        # Scripts parse stdout as a single result.
         print("", *format_table(("PREFIX", "LIVE", "HISTORY", "LARGEST KEY"), rows), sep="\n", file=sys.stderr)
+    if lease_count:
+        print("", describe_leases(lease_count), sep="\n", file=sys.stderr)
 
 
 @app.command("set")

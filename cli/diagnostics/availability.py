@@ -29,7 +29,8 @@ from .connections import CONNECTION_LIMIT_ADVICE
 from .data_loss import find_log_conflicts
 from .finding import NOTE, OK, PROBLEM, WARNING, Finding, findings_or_ok
 from .latency import has_slow_disk, has_slow_round_trips
-from .space import blame_history
+from .memory import blame_memory_use
+from .space import blame_quota_use
 from .survey import CONNECTION_REFUSED, DNS_LOOKUP_FAILED, NO_ROUTE_STATES, PORT_OPEN, UNREACHABLE, Survey, SurveyedNode
 
 _READINESS_HINT = "its log shows what it is waiting for"
@@ -263,7 +264,11 @@ def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
 
     for fault in condition.faults:
         finding = _reason_to_finding(node, condition.reason(fault))
-        yield blame_history(finding, status) if fault in (FULL_STORE, LOW_MEMORY) else finding
+        if fault is FULL_STORE:
+            finding = blame_quota_use(finding, status)
+        elif fault is LOW_MEMORY:
+            finding = blame_memory_use(finding, status)
+        yield finding
     if etcd_unready_reason := node.diagnostics.get("etcd_unready"):
         remedy = node.diagnostics.get("etcd_unready_remedy") or "check its log; the node retries automatically"
         yield _reason_to_finding(node, separate_remedy(etcd_unready_reason, remedy))

@@ -3,26 +3,43 @@
 from __future__ import annotations
 
 from danube_raft.config import MIB
-from danube_raft.node.condition import LOW_MEMORY, Condition
-from danube_raft.node.memory_budget import describe_oversized_quota, memory_per_quota_byte, required_memory_bytes
+from danube_raft.node.condition import LOW_MEMORY, Condition, choose_memory_remedy, is_mostly_leases
+from danube_raft.node.memory_budget import (
+    IDLE_BYTES,
+    MEMORY_PER_STORE_BYTE,
+    describe_oversized_quota,
+    memory_per_quota_byte,
+    required_memory_bytes,
+)
 from danube_raft.wire.limits import MAX_QUOTA_BYTES
 from danube_raft.wire.status import NodeStatus
 
 from ..output import format_bytes
 from .finding import PROBLEM, WARNING, Finding, findings_or_ok
 from .space import blame_history
-from .survey import Survey
+from .survey import Survey, SurveyedNode
 
 MIN_FREE_MEMORY_BYTES = 32 * MIB
 """Less available memory than this is a problem."""
 STEP_MEMORY_DIVISOR = 3
 """A snapshot under writes, or a delete of all keys, may need about this fraction of the store's size in memory."""
 CAPACITY_WARNING_RATIO = 0.8
+MEMORY_PER_CONNECTION_BYTES = 64 << 10
+"""An upper estimate for an idle client connection. A restart does not return this memory for long."""
 
 
 def _state_memory_bytes(status: NodeStatus) -> int:
     """The size of the store in memory. Releases up to 0.4.0 count that size against the quota."""
     return status.get("state_memory_bytes", status["state_bytes"])
+
+
+def blame_memory_use(finding: Finding, status: NodeStatus) -> Finding:
+    """Rewrite a finding about a store that fills the memory if leases or the history use most of that memory."""
+    lease_count = status.get("leases", 0)
+    store_bytes = status.get("state_memory_bytes", 0)
+    if is_mostly_leases(lease_count, store_bytes):
+        return finding._replace(advice=choose_memory_remedy(lease_count, store_bytes))
+    return blame_history(finding, status)
 
 
 def _check_quota_fits(survey: Survey) -> list[Finding]:
@@ -59,6 +76,13 @@ def check_quota_fits_cluster(status: NodeStatus, quota_bytes: int) -> list[Findi
     return [Finding(WARNING, text, f"give each node {required_memory_bytes(store_bytes) // MIB} MiB of memory")]
 
 
+def _advise_more_memory(status: NodeStatus) -> str:
+    advice = "give its host or container more memory"
+    if status.get("memory_limit_source") == "memory_limit_bytes":
+        return f"raise memory_limit_bytes, or {advice}"
+    return advice
+
+
 def _check_capacity(survey: Survey) -> list[Finding]:
     """Warn before the store fills the memory. The `nodes` check reports a store that has filled it."""
     statuses = [node.status for node in survey.nodes_with_state if "memory_capacity_bytes" in node.status]
@@ -73,7 +97,30 @@ def _check_capacity(survey: Survey) -> list[Finding]:
         f"the store uses {format_bytes(state_bytes)} of the {format_bytes(capacity_bytes)} that fit in the memory of "
         f"{survey.node_name(status['memory_node_id'])}"
     )
-    return [blame_history(Finding(WARNING, text, "delete unused keys, or give that node more memory"), status)]
+    return [blame_memory_use(Finding(WARNING, text, "delete unused keys, or give that node more memory"), status)]
+
+
+def _estimate_retained_bytes(node: SurveyedNode) -> int:
+    """Return a low estimate of the memory that the kv-server holds although neither its store nor a client needs it."""
+    pids = node.status.get("pids", {})
+    if len(set(pids.values())) <= 1 or "state_memory_bytes" not in node.status:
+        # The process of a node in threads also holds the memory of the application.
+        return 0
+    store_bytes = int(MEMORY_PER_STORE_BYTE * node.status["state_memory_bytes"])
+    connection_bytes = MEMORY_PER_CONNECTION_BYTES * node.diagnostics.get("descriptors", 0)
+    return max(0, node.diagnostics.get("memory_bytes", 0) - IDLE_BYTES - store_bytes - connection_bytes)
+
+
+def _check_retained_memory(node: SurveyedNode, free_bytes: int) -> list[Finding]:
+    """Warn if a node holds more unused memory than it has left, and so cannot grow its store as a new node could."""
+    retained_bytes = _estimate_retained_bytes(node)
+    if retained_bytes < max(free_bytes, MIN_FREE_MEMORY_BYTES):
+        return []
+    text = (
+        f"{node.name} holds at least {format_bytes(retained_bytes)} of memory that its store does not need. Deleted "
+        "data can leave memory fragmented, and only a restart returns that memory"
+    )
+    return [Finding(WARNING, text, "restart the node, and only one node at a time")]
 
 
 def check_memory(survey: Survey) -> list[Finding]:
@@ -85,6 +132,7 @@ def check_memory(survey: Survey) -> list[Finding]:
         if free_bytes is None:
             continue
         free_bytes_per_node.append(free_bytes)
+        findings += _check_retained_memory(node, free_bytes)
         store_bytes = _state_memory_bytes(node.status) if "state_bytes" in node.status else 0
         needed_bytes = MIN_FREE_MEMORY_BYTES + store_bytes // STEP_MEMORY_DIVISOR
         if free_bytes < needed_bytes:
@@ -93,7 +141,7 @@ def check_memory(survey: Survey) -> list[Finding]:
                 f"delete may need {format_bytes(needed_bytes)}"
             )
             level = PROBLEM if free_bytes < MIN_FREE_MEMORY_BYTES else WARNING
-            findings.append(Finding(level, text, "give its host or container more memory"))
+            findings.append(Finding(level, text, _advise_more_memory(node.status)))
 
     if not free_bytes_per_node:
         return findings

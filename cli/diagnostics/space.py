@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from danube_raft.kv.limits import DEFAULT_QUOTA_BYTES
+from danube_raft.kv.limits import DEFAULT_QUOTA_BYTES, QUOTA_BYTES_PER_LEASE
+from danube_raft.kv.record import MEMORY_BYTES_PER_LEASE
 from danube_raft.node.alarms import find_alarms
-from danube_raft.node.condition import FULL_DISK, FULL_STORE, LOW_SPACE, Condition
+from danube_raft.node.condition import FULL_DISK, FULL_STORE, LEASE_REMEDY, LOW_SPACE, Condition
 from danube_raft.wire import features
 from danube_raft.wire.status import NodeStatus, QuotaStatus
 
@@ -36,6 +37,21 @@ def find_usage(survey: Survey) -> QuotaStatus | None:
 def describe_usage(usage: QuotaStatus) -> str:
     """Describe how much of its quota the store uses."""
     return f"the store uses {format_bytes(usage['state_bytes'])} of {format_bytes(usage['quota_bytes'])}"
+
+
+def describe_leases(lease_count: int) -> str:
+    """Describe the space that the leases take, without their keys."""
+    quota_size = format_bytes(QUOTA_BYTES_PER_LEASE * lease_count)
+    memory_size = format_bytes(MEMORY_BYTES_PER_LEASE * lease_count)
+    return f"leases: {lease_count:,}, which use {quota_size} of the quota and {memory_size} of memory"
+
+
+def blame_quota_use(finding: Finding, status: NodeStatus) -> Finding:
+    """Rewrite a finding about the quota if leases or the history use most of it."""
+    lease_count = status.get("leases", 0)
+    if 2 * QUOTA_BYTES_PER_LEASE * lease_count > status.get("state_bytes", 0) > 0:
+        return finding._replace(text=f"{finding.text}; most of the store is leases", advice=LEASE_REMEDY)
+    return blame_history(finding, status)
 
 
 def blame_history(finding: Finding, status: NodeStatus) -> Finding:
@@ -70,7 +86,7 @@ def _check_usage(all_statuses: Iterable[NodeStatus], usage: QuotaStatus) -> list
         return []
     if usage["state_bytes"] > 0.8 * usage["quota_bytes"]:
         finding = Finding(WARNING, describe_usage(usage), f"save a backup, then {FULL_STORE_REMEDY}")
-        return [blame_history(finding, max(statuses, key=lambda status: status.get("applied_index", 0)))]
+        return [blame_quota_use(finding, max(statuses, key=lambda status: status.get("applied_index", 0)))]
     free_bytes = min(status["disk_free_bytes"] or 0 for status in statuses)
     return [Finding(OK, f"{describe_usage(usage)}; the fullest disk has {format_bytes(free_bytes)} free")]
 

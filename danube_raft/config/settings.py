@@ -266,8 +266,9 @@ class Config:
         doc="Free disk space below which the node rejects writes that need more space. The threshold is twice the "
             "size of the last snapshot if that is larger. The default is at most 1/8 of the volume.")
     memory_limit_bytes: int = setting(STORAGE, 0, low=0,
-        doc="Memory that the node may use, which limits the size of the store. With 0, the node uses the lowest of its "
-            "cgroup limits, its resource limits and the host's RAM. Specify it if other processes share that memory.")
+        doc="Memory that the node's processes may use. The store stops growing before they reach it. With 0, the node "
+            "uses the lowest of its cgroup limits, its resource limits and the host's RAM. Specify it if other "
+            "processes share that memory.")
     max_request_bytes: int = setting(STORAGE, DEFAULT_MAX_REQUEST_BYTES, low=1,
         doc="Maximum size of a write request that this node accepts. Requests above 32 MiB always fail, and a value "
             "below the default applies only to the etcd port. Corresponds to etcd's `--max-request-bytes`.")

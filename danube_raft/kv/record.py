@@ -24,6 +24,8 @@ RECORD_OVERHEAD_BYTES = 320
 """Memory that a record uses besides its key and value: the tuple, its integers and its index entries."""
 DELETE_RESERVE_BYTES_PER_KEY = 192
 """Memory that a delete allocates: a tombstone, and its entries in the events, the chains and the key index."""
+MEMORY_BYTES_PER_LEASE = 512
+"""Memory that a lease uses without its keys. Apply does not depend on it."""
 _WIDE_KEY_OVERHEAD_BYTES = 48
 
 WIRE_OVERHEAD_BYTES = 48

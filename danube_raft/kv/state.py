@@ -18,7 +18,7 @@ from danube_raft.kv.digests import Digests
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases
 from danube_raft.kv.lock_index import LockIndex
-from danube_raft.kv.record import DELETE_RESERVE_BYTES_PER_KEY, RECORD_OVERHEAD_BYTES
+from danube_raft.kv.record import DELETE_RESERVE_BYTES_PER_KEY, MEMORY_BYTES_PER_LEASE, RECORD_OVERHEAD_BYTES
 from danube_raft.kv.reserved import reserved_keys_for_level
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.users import Users
@@ -26,7 +26,7 @@ from danube_raft.wire import features
 from danube_raft.wire.entry import unpack_configuration
 
 # What `memory_bytes` adds to `state_bytes`. `tests/kv/test_peak_memory.py` compares the sum with real allocations.
-_EXTRA_BYTES_PER_LEASE = 192
+_EXTRA_BYTES_PER_LEASE = MEMORY_BYTES_PER_LEASE - limits.LEASE_OVERHEAD_BYTES
 """The entry in the deadline heap, and the row that a snapshot collects."""
 _BYTES_PER_LEASED_KEY = 96
 """The lease ID in the record, and the key's entry in the lease."""

@@ -7,6 +7,7 @@ too, and waits for Ready from every process.
 
 from __future__ import annotations
 
+import os
 import random
 import time
 from collections import Counter
@@ -109,7 +110,7 @@ def build_handler(
         endpoints[QUERIES] = QuerySocket(context, boot.config, counters, cluster_keys, links.find_connected_ip)
         return consensus
 
-    handler = _build_kv_server(boot, counters, report_progress, on_state_loaded)
+    handler = _build_kv_server(boot, counters, report_progress, on_state_loaded, runs_in_own_process)
     connection_limit = ConnectionLimit(boot.config.connections_max)
     endpoints[AUTHENTICATOR] = Authenticator(
         port_context,
@@ -164,12 +165,14 @@ def _build_kv_server(
     counters: Counter[str],
     report_progress: Callable[[str], None],
     on_state_loaded: Callable[[], None],
+    runs_in_own_process: bool,
 ) -> KvServer:
     from danube_raft.node.kv_server.background.job_worker import ThreadWorker  # noqa: PLC0415
     from danube_raft.node.kv_server.background.jobs import Job  # noqa: PLC0415
     from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles  # noqa: PLC0415
     from danube_raft.node.kv_server.handler import KvServer  # noqa: PLC0415
     from danube_raft.node.system.host import THIS_HOST  # noqa: PLC0415
+    from danube_raft.node.system.memory import NodeMemory  # noqa: PLC0415
     from danube_raft.storage.auth_marker import AuthMarker  # noqa: PLC0415
     from danube_raft.storage.snapshot_store import SnapshotDir  # noqa: PLC0415
 
@@ -177,4 +180,7 @@ def _build_kv_server(
     snapshot_files = SnapshotFiles(snapshot_dir, counters, report_progress, on_state_loaded, boot.read_only)
     create_job = partial(Job, start_worker=ThreadWorker)
     auth_marker = AuthMarker(locate_store(boot.config.data_dir))
-    return KvServer(boot, counters, snapshot_files, create_job, time.perf_counter_ns, THIS_HOST, auth_marker)
+    host = THIS_HOST
+    if runs_in_own_process:
+        host = host._replace(used_memory_bytes=NodeMemory(supervisor_pid=os.getppid()).read_used_bytes)
+    return KvServer(boot, counters, snapshot_files, create_job, time.perf_counter_ns, host, auth_marker)

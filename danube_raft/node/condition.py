@@ -20,8 +20,11 @@ from typing import Any, Final
 
 from danube_raft.config import MIB
 from danube_raft.errors import NoLeader, NoSpace, Rejected
+from danube_raft.kv.record import MEMORY_BYTES_PER_LEASE
 from danube_raft.node.readiness import Reason, first_sentence
 from danube_raft.wire import client, local
+
+LEASE_REMEDY = "find unused leases with `danube-raft lease list` and revoke them"
 
 
 class Ability(Flag):
@@ -47,8 +50,8 @@ class Fault:
     """The name of the fault in the metrics, and of its field in `status`."""
     prevents: Ability
     finding: str
-    """A template for `str.format`, which the details of the active fault fill."""
     remedy: str
+    """Like `finding`, a template for `str.format`, which the details of the active fault fill."""
     details: Callable[[Mapping[str, Any]], tuple[object, ...]] = lambda _: ()
     """Reads the details from a status."""
     error: Callable[[str], Rejected] = NoLeader
@@ -59,7 +62,7 @@ class Fault:
     """Whether this node keeps its clients and stays ready, because other nodes make up for the fault or cause it."""
 
     def describe(self, *details: object) -> Reason:
-        return Reason(self.finding.format(*details), self.remedy)
+        return Reason(self.finding.format(*details), self.remedy.format(*details))
 
     @property
     def strands_clients(self) -> bool:
@@ -68,6 +71,23 @@ class Fault:
             return False
         accepts_unpersisted_writes = Ability.PERSIST in self.prevents and Ability.WRITE not in self.prevents
         return Ability.READ in self.prevents or accepts_unpersisted_writes
+
+
+def is_mostly_leases(lease_count: int, store_memory_bytes: int) -> bool:
+    """Whether leases take most of a store's memory. A key takes more than a lease, so some then have no keys."""
+    return 2 * MEMORY_BYTES_PER_LEASE * lease_count > store_memory_bytes > 0
+
+
+def choose_memory_remedy(lease_count: int, store_memory_bytes: int) -> str:
+    """Return the advice for a store that fills the memory."""
+    if is_mostly_leases(lease_count, store_memory_bytes):
+        return f"most of the store is leases: {LEASE_REMEDY}, or give that node more memory"
+    return "delete keys, or give that node more memory"
+
+
+def _read_memory_details(status: Mapping[str, Any]) -> tuple[int, float, str]:
+    remedy = choose_memory_remedy(status.get("leases", 0), status.get("state_memory_bytes", 0))
+    return status.get("memory_node_id", 0), status.get("memory_capacity_bytes", 0) / MIB, remedy
 
 
 FAULTS: Final = (
@@ -141,8 +161,8 @@ FAULTS: Final = (
         Ability.GROW,
         "not enough memory: node {} cannot hold a store of more than {:.0f} MiB, so writes that need more space are "
         "rejected",
-        "delete keys, or give that node more memory",
-        details=lambda status: (status.get("memory_node_id", 0), status.get("memory_capacity_bytes", 0) / MIB),
+        "{2}",
+        details=_read_memory_details,
         error=NoSpace,
     ),
     FULL_STORE := Fault(

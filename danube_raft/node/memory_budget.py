@@ -15,11 +15,13 @@ the free memory cannot hold it.
 The largest store that a node can hold is its *memory capacity*. It is derived from the limit and not from the memory in
 use, because Python keeps much of the memory of deleted keys and reuses it. A delete therefore always makes room, and
 a node has the same capacity after a restart. Only when the free memory is nearly gone, because other processes share
-the limit, clients use much of it or the heap is fragmented, does the capacity fall below the rule.
+the limit, clients use much of it or the heap is fragmented, does the capacity fall below the rule. Under
+the setting `memory_limit_bytes`, the free memory is what the node's processes leave of it, as in a cgroup.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from math import ceil
 
@@ -48,12 +50,25 @@ _BUFFER_SETTINGS = (
 )  # fmt: skip
 
 
-def apply_limit_setting(config: Config, system_limit: MemoryLimit | None) -> MemoryLimit | None:
-    """Return the node's memory limit: the setting `memory_limit_bytes` if it is specified, or else the system's."""
+def apply_limit_setting(
+    config: Config, system_limit: MemoryLimit | None, read_used_bytes: Callable[[], int] = lambda: 0
+) -> MemoryLimit | None:
+    """Return the node's memory limit: the setting `memory_limit_bytes` if it is specified, or else the system's.
+
+    `read_used_bytes` returns the memory that the node uses, or 0 if that is unknown.
+    """
     if not config.memory_limit_bytes:
         return system_limit
-    free_bytes = None if system_limit is None else system_limit.free_bytes
-    return MemoryLimit(config.memory_limit_bytes, "memory_limit_bytes", free_bytes)
+
+    free_amounts = []
+    if system_limit is not None and system_limit.free_bytes is not None:
+        free_amounts.append(system_limit.free_bytes)
+    if used_bytes := read_used_bytes():
+        # The processes need their overhead under any setting. Without it, even an empty node could reject all writes.
+        store_bytes = largest_store_bytes(config.memory_limit_bytes)
+        allowed_bytes = max(config.memory_limit_bytes, OVERHEAD_BYTES + store_bytes)
+        free_amounts.append(allowed_bytes - used_bytes)
+    return MemoryLimit(config.memory_limit_bytes, "memory_limit_bytes", min(free_amounts, default=None))
 
 
 def largest_store_bytes(limit_bytes: int) -> int:

@@ -47,3 +47,13 @@ def test_small_limit_reduces_buffers_and_history():
     assert budget.fit_settings_to_memory(Config(), MemoryLimit(2_048 * MIB, "cgroup")) == Config()
     config = budget.fit_settings_to_memory(Config(log_cache_bytes=MIB), MemoryLimit(416 * MIB, "cgroup"))
     assert (config.log_cache_bytes, config.waiting_max_bytes, config.history_max_bytes) == (MIB, 13 * MIB, 77 * MIB)
+
+
+@pytest.mark.parametrize(
+    ("setting_mib", "used_mib", "system_free_mib", "free_mib"),
+    [(700, 650, 4_000, 50), (700, 100, 80, 80), (700, 0, 4_000, 4_000), (64, 100, 4_000, 104), (0, 650, 4_000, 4_000)],
+)
+def test_setting_is_held_against_the_memory_in_use(setting_mib, used_mib, system_free_mib, free_mib):
+    system_limit = MemoryLimit(8_000 * MIB, "RAM", system_free_mib * MIB)
+    config = Config(memory_limit_bytes=setting_mib * MIB)
+    assert budget.apply_limit_setting(config, system_limit, lambda: used_mib * MIB).free_bytes == free_mib * MIB

@@ -153,7 +153,7 @@ class KvServer(Handler):
         jobs = JobService(replica, create_job, self._stopwatch, boot.pid)
         self._read_queue = read_queue
         self.jobs = jobs
-        self._memory = MemoryMonitor(replica, host.memory_limit, jobs)
+        self._memory = MemoryMonitor(replica, host, jobs)
         memory_snapshot = MemorySnapshot(replica, jobs, self._memory.spare_bytes)
         self.snapshots = SnapshotService(
             replica, read_queue, files, jobs, memory_snapshot, self._discard_state, self._replace_state
@@ -173,7 +173,7 @@ class KvServer(Handler):
         self._polls = LongPollService(replica, read_queue, self.reads, self.watches, self._memory.spare_bytes)
         self._dropped_replies = DroppedReplies(replica, self._is_stream)
 
-        self._status_service = StatusService(replica, boot.pid, self.report, self.access, host)
+        self._status_service = StatusService(replica, boot.pid, self.report, self.access, self._memory, host)
         self._usage_service = UsageService(replica, read_queue, self.access, self.watches, self._polls, host)
         self._level_raiser = LevelRaiser(replica, self.writes)
         level_confirmation = LevelConfirmation(replica, self.writes)

@@ -30,6 +30,8 @@ class Host(NamedTuple):
     peer_address: Callable[[int], tuple[str, int]] = lambda _: ("", 0)
     memory_limit: Callable[[], MemoryLimit | None] = lambda: None
     is_on_container_layer: Callable[[str], bool] = lambda _: False
+    used_memory_bytes: Callable[[], int] = lambda: 0
+    """The memory that the node's processes use; 0 in threads, whose memory cannot be told from the application's."""
 
 
 _system_memory = cache(SystemMemory)
@@ -42,11 +44,9 @@ def read_memory_limit() -> MemoryLimit | None:
 
 def read_host_diagnostics() -> HostDiagnostics:
     """Return this process's clock and resource usage, for `diagnostics`."""
-    memory_limit = read_memory_limit()
     return {
         "wall_ms": time.time_ns() // 1_000_000,
         "memory_bytes": read_process_memory_bytes("VmRSS"),
-        "memory_left_bytes": memory_limit.free_bytes if memory_limit else None,
         "descriptors": count_open_descriptors(),
         "descriptors_max": read_descriptor_limit(),
     }

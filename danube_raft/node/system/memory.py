@@ -1,4 +1,4 @@
-"""The memory limits of this process, from the operating system: cgroups, resource limits and the host's RAM.
+"""The memory limits of this process (cgroups, resource limits and the host's RAM), and the memory that its node uses.
 
 - The limits of all cgroups that `cgroups.py` finds count. `memory.high` is a limit too, because a process above it is
   throttled until it misses its heartbeats.
@@ -6,7 +6,7 @@
 - A resource limit applies to each process separately. It has no free amount here, because the address space of a
   process includes memory that its allocator has freed and will reuse.
 
-The files are read on every call, because a limit can change while the node runs. `node/memory_budget.py` derives from
+The limits are read on every call, because they can change while the node runs. `node/memory_budget.py` derives from
 the result how much data the node can hold.
 """
 
@@ -15,6 +15,8 @@ from __future__ import annotations
 import os
 import re
 import resource
+import time
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -27,6 +29,10 @@ _USAGE_COUNTERS = {"RLIMIT_DATA": "VmData", "RLIMIT_AS": "VmSize"}
 _CGROUP_V1_UNLIMITED_BYTES = 1 << 60
 """Without a limit, cgroup v1 reports a number near 2^63 that depends on the page size."""
 _RECLAIMABLE_COUNTERS = ("inactive_file", "active_file", "slab_reclaimable")
+OTHER_PROCESSES_INTERVAL_S = 1.0
+"""The node's other processes are measured this often at most, because the kernel walks their page tables for it."""
+_PROCESS_NAME_PREFIX = "dr-"
+"""Identifies the node's long-lived processes. The supervisor may also have inherited children of other programs."""
 
 
 class MemoryLimit(NamedTuple):
@@ -130,3 +136,44 @@ class SystemMemory:
         """Return the number of processes that the OOM killer has killed in the nearest cgroup, or else on the host."""
         counts = (read_counters(path).get("oom_kill") for path in self._oom_counter_files)
         return next((count for count in counts if count is not None), 0)
+
+
+class NodeMemory:
+    """Measures the memory that the processes of a node use. The kv-server calls it, in a process of its own.
+
+    Pages of files do not count, because the kernel can reclaim them. Pages that the processes share since their fork
+    count once, as part of this process. Of every other process only the private pages count, and none if the kernel
+    withholds that number. An error therefore makes the result too low, and rejects no write.
+    """
+
+    def __init__(
+        self, supervisor_pid: int, proc_dir: Path = Path("/proc"), clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._supervisor_dir = proc_dir / str(supervisor_pid)
+        self._proc_dir = proc_dir
+        self._clock = clock
+        self._others_kib = 0
+        self._measure_others_at = clock()
+
+    def read_used_bytes(self) -> int:
+        """Return the memory in use. The cost does not grow with the store."""
+        now = self._clock()
+        if now >= self._measure_others_at:
+            self._measure_others_at = now + OTHER_PROCESSES_INTERVAL_S
+            rollups = (read_counters(process_dir / "smaps_rollup") for process_dir in self._find_other_processes())
+            self._others_kib = sum(rollup.get("Private_Dirty", 0) for rollup in rollups)
+
+        own_kib = read_counters(self._proc_dir / "self/status").get("RssAnon", 0)
+        return 1_024 * (own_kib + self._others_kib)
+
+    def _find_other_processes(self) -> Iterator[Path]:
+        yield self._supervisor_dir
+        child_pids: set[str] = set()
+        # A thread of the supervisor may exit during the listing.
+        with suppress(OSError):
+            for thread_dir in (self._supervisor_dir / "task").iterdir():
+                child_pids.update(read_kernel_text(thread_dir / "children").split())
+
+        for pid in child_pids - {str(os.getpid())}:
+            if read_kernel_text(self._proc_dir / pid / "comm").startswith(_PROCESS_NAME_PREFIX):
+                yield self._proc_dir / pid

@@ -71,6 +71,25 @@ def test_quota_beyond_the_memory_is_set_with_a_warning(tmp_path, run):
         assert run("quota", "set", "40MiB", "--endpoints", node.endpoint).err == ""
 
 
+@pytest.mark.parametrize("threads", [True, pytest.param(False, marks=pytest.mark.process)])
+def test_memory_setting_counts_only_a_node_with_its_own_processes(tmp_path, threads):
+    node = embedded_node(tmp_path / "data", threads=threads, memory_limit_bytes=256 * MIB)
+    with node, MetadataStore(node.endpoint) as store:
+        store.put("/key", VALUE)
+        left_bytes = Surveyor(store, node.endpoint).collect().nodes[0].diagnostics["memory_left_bytes"]
+    assert (left_bytes < 256 * MIB) == (not threads)
+
+
+def test_leases_are_listed_with_their_size_and_exact_ttl(tmp_path, run):
+    with embedded_node(tmp_path / "data") as node:
+        endpoint = "--endpoints", node.endpoint
+        for ttl in ("31536000", "100", "90500ms"):
+            run("lease", "grant", ttl, *endpoint)
+        assert "leases: 3, which use 72 B of the quota and 1.5 KiB of memory" in run("quota", "show", *endpoint).err
+        lines = run("lease", "list", *endpoint).out.splitlines()
+    assert [line.split("\t")[1].partition(" of ")[2] for line in lines] == ["31536000 s", "100 s", "90.5 s"]
+
+
 @pytest.mark.parametrize(
     ("size", "cause"),
     [

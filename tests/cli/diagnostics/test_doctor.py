@@ -78,6 +78,36 @@ def test_nearly_full_store_names_history_only_if_it_dominates(healthy_survey, hi
     assert ("delete keys" in str(finding)) == (history_percent == 10)
 
 
+@pytest.mark.parametrize(
+    "status",
+    [
+        {"quota_bytes": 600_000, "history_max_bytes": 1},
+        {"full": True},
+        {"memory_capacity_bytes": 600_000, "memory_node_id": 1},
+        {"low_memory": True},
+    ],
+)
+def test_store_that_is_mostly_leases_gets_advice_on_leases(healthy_survey, status):
+    for node in healthy_survey.nodes:
+        node.status |= {"leases": 24_000, "state_bytes": 576_041, "state_memory_bytes": 12 << 20, **status}
+    findings = str(problems_and_warnings(healthy_survey))
+    assert "most of the store is leases" in findings
+    assert not re.search("delete (unused )?keys", findings)
+
+
+@pytest.mark.parametrize(
+    ("process_mib", "left_mib", "pids", "advises_restart"),
+    [(580, 60, (1, 2), True), (580, 4_000, (1, 2), False), (300, 60, (1, 2), False), (580, 60, (1, 1), False)],
+)
+def test_restart_is_advised_only_for_missing_memory_that_it_returns(
+    healthy_survey, process_mib, left_mib, pids, advises_restart
+):
+    node = healthy_survey.nodes[1]
+    node.status |= {"state_memory_bytes": 200 << 20, "pids": dict(zip(("kv", "log"), pids, strict=True))}
+    node.diagnostics |= {"memory_bytes": process_mib << 20, "memory_left_bytes": left_mib << 20}
+    assert ("only a restart returns" in str(problems_and_warnings(healthy_survey))) == advises_restart
+
+
 def test_data_on_a_container_layer_is_a_warning(healthy_survey):
     healthy_survey.nodes[1].status["on_container_layer"] = True
     # An earlier release does not report it.

@@ -7,6 +7,7 @@ import pytest
 
 from danube_raft.config import MIB, Config
 from danube_raft.errors import LeaseExists, NoSpace, Overloaded
+from danube_raft.kv.record import MEMORY_BYTES_PER_LEASE
 from danube_raft.node.condition import fault_reasons
 from danube_raft.node.consensus.faults.memory_capacity import REPORT_LIFETIME_MS
 from danube_raft.node.kv_server.cleanup import retention
@@ -88,6 +89,19 @@ def test_small_keys_fill_the_memory_at_the_reported_capacity():
 
 
 @pytest.mark.slow
+def test_leases_that_fill_the_memory_are_named():
+    cluster, leader, _, _ = start_cluster()
+    for _ in range(CAPACITY_BYTES // MEMORY_BYTES_PER_LEASE):
+        for node in cluster.running_nodes():
+            node.kv.replica.machine.leases.grant(1 << 30, 0, "")
+    cluster.advance(2_000)
+    status, _, message, *_ = cluster.call(leader, "put", "/small", b"v")
+    assert status == NoSpace.code
+    assert "most of the store is leases" in message
+    assert "delete keys" not in message
+    assert fault_reasons(leader.kv_status()) == [message]
+
+
 def test_burst_of_transactions_with_small_keys_stays_within_capacity():
     cluster, leader, _, _ = start_cluster()
     for number in range(80):

@@ -15,11 +15,10 @@ the store would stop the writes of the whole cluster during each of its attempts
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 
 from danube_raft.config import MIB, NEVER
 from danube_raft.errors import NoSpace, Overloaded
-from danube_raft.node.condition import LOW_MEMORY
+from danube_raft.node.condition import LOW_MEMORY, choose_memory_remedy
 from danube_raft.node.kv_server.background.jobs import JobService
 from danube_raft.node.kv_server.service import Replica, Service, Stage
 from danube_raft.node.memory_budget import (
@@ -32,6 +31,7 @@ from danube_raft.node.memory_budget import (
     spare_memory_bytes,
 )
 from danube_raft.node.system.allocator import trim_heap
+from danube_raft.node.system.host import Host
 from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire.entry import LARGE_ENTRY_BYTES
 from danube_raft.wire.local import MemoryCapacity
@@ -55,16 +55,11 @@ log = logging.getLogger("danube_raft.space")
 
 
 class MemoryMonitor(Service):
-    """Tracks how much the store may still grow. `read_limit` returns the system's memory limit, if it is known."""
+    """Tracks how much the store may still grow."""
 
     stage = Stage.PREPARE
 
-    def __init__(
-        self,
-        replica: Replica,
-        read_limit: Callable[[], MemoryLimit | None],
-        jobs: JobService,
-    ) -> None:
+    def __init__(self, replica: Replica, host: Host, jobs: JobService) -> None:
         self.capacity_bytes = UNLIMITED_BYTES
         """The size in memory at which the store stops growing."""
         self.write_window_bytes = UNLIMITED_BYTES
@@ -72,7 +67,7 @@ class MemoryMonitor(Service):
         self.wakeup_applied_bytes_threshold = NEVER
         """The handler wakes this service when `Replica.applied_bytes` reaches this value."""
         self._replica = replica
-        self._read_limit = read_limit
+        self._host = host
         self._jobs = jobs
         self._limit: MemoryLimit | None = None
         self._measured_at = -MEASURE_INTERVAL_MS
@@ -97,10 +92,20 @@ class MemoryMonitor(Service):
         machine = self._replica.machine
         return max(1, int(self.capacity_bytes / memory_per_quota_byte(machine.quota_used_bytes, machine.memory_bytes)))
 
+    @property
+    def _fault_details(self) -> tuple[int, float, str]:
+        machine = self._replica.machine
+        remedy = choose_memory_remedy(len(machine.leases), machine.memory_bytes)
+        return self._limiting_node_id, self._reported_capacity_bytes / MIB, remedy
+
+    def read_limit(self) -> MemoryLimit | None:
+        """Return this node's memory limit with the memory that is free now; None if the limit is unknown."""
+        return apply_limit_setting(self._replica.config, self._host.memory_limit(), self._host.used_memory_bytes)
+
     def check_growth(self, pending_write_bytes: int, write_bytes: int = 0) -> None:
         """Raise NoSpace or Overloaded if a write that needs space and exceeds the window cannot be admitted."""
         if self._replica.machine.memory_bytes >= self.capacity_bytes or self._replica.space.is_memory_full:
-            raise NoSpace(LOW_MEMORY.describe(self._limiting_node_id, self._reported_capacity_bytes / MIB).text)
+            raise NoSpace(LOW_MEMORY.describe(*self._fault_details).text)
         if write_bytes > max(self.write_window_bytes, LARGE_ENTRY_BYTES):
             raise NoSpace(
                 f"node {self._limiting_node_id} has too little free memory to replicate a write of this size: send "
@@ -111,7 +116,7 @@ class MemoryMonitor(Service):
 
     def spare_bytes(self) -> int:
         """The memory that the node can use for a while beside its store."""
-        limit = apply_limit_setting(self._replica.config, self._read_limit())
+        limit = self.read_limit()
         if limit is None:
             return UNLIMITED_BYTES
         machine = self._replica.machine
@@ -145,8 +150,7 @@ class MemoryMonitor(Service):
         remaining_bytes = 0 if status.is_memory_full else max(0, self.capacity_bytes - replica.machine.memory_bytes)
         self.write_window_bytes = remaining_bytes // WRITE_WINDOW_DIVISOR
         self.wakeup_applied_bytes_threshold = replica.applied_bytes + remaining_bytes // UPDATE_DIVISOR
-        details = self._limiting_node_id, self._reported_capacity_bytes / MIB
-        replica.store_condition.set_fault(LOW_MEMORY, *details, is_active=not remaining_bytes)
+        replica.store_condition.set_fault(LOW_MEMORY, *self._fault_details, is_active=not remaining_bytes)
 
         if self._replica.caught_up:
             self._report_to_consensus()
@@ -157,7 +161,7 @@ class MemoryMonitor(Service):
 
     def _measure(self, now: int) -> None:
         self._measured_at = now
-        limit = apply_limit_setting(self._replica.config, self._read_limit())
+        limit = self.read_limit()
         self._limit = limit
         if limit is None:
             return

@@ -9,6 +9,7 @@ from typing import Final, cast
 from danube_raft.kv.user_copies import find_user_record_copies
 from danube_raft.node.handler import KV
 from danube_raft.node.histogram import Histogram, Samples
+from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.clients.requests import ClientRequest
@@ -71,9 +72,11 @@ class StatusService(Service):
         pid: int,
         kv_status: Callable[[int], KvStatus],
         access: Access,
+        memory: MemoryMonitor,
         host: Host,
     ) -> None:
         self.supervisor_diagnostics: SupervisorDiagnostics = {}
+        self._memory = memory
         self._host = host
         self._activity_samples = Samples()
         self._totals_at_last_sample = (0, 0)
@@ -123,12 +126,14 @@ class StatusService(Service):
 
     def build_diagnostics(self, consensus_diagnostics: ConsensusDiagnostics, now: int) -> NodeDiagnostics:
         """Return the result of `diagnostics`."""
+        memory_limit = self._memory.read_limit()
         return {
             **consensus_diagnostics,
             **self.supervisor_diagnostics,
             **self._host.facts(),
             **self._access.report_public_keys(),
             **self._count_keys_under_users_prefix(),
+            "memory_left_bytes": memory_limit.free_bytes if memory_limit else None,
             "connections_max": self._replica.config.connections_max,
             "requests": self._activity_samples.report(now),
         }
