@@ -51,6 +51,8 @@ from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION
 
 MAX_EVENTS_PER_FANOUT = 10_000
 """Maximum number of new events that one call of `collect` distributes, because other clients wait while it runs."""
+MAX_TABLE_BYTES_PER_WATCH = 1_024
+"""A dict keeps the slots of removed watches, and every event would scan them. It is copied once it is this sparse."""
 MAX_PENDING_EVENTS = 22_000
 """Maximum pending events of a group: more than a frame of the default size holds. Its watches read the rest from the
 history, so a large revision is never copied for each group."""
@@ -95,8 +97,7 @@ class _WatchGroup:
 
     def __init__(self, selection: Selection) -> None:
         self.selection = selection
-        self.synced_watches: OrderedDict[Hashable, _Watch] = OrderedDict()
-        """With a plain dict, every event would also scan the slots of all closed watches."""
+        self.synced_watches: dict[Hashable, _Watch] = {}
         self.unsynced_by_cursor: dict[Cursor, dict[Hashable, _Watch]] = {}
         self.pending_events: list[WireEvent] = []
 
@@ -244,6 +245,8 @@ class Watches:
         group = watch.group
         if watch.cursor is None:
             del group.synced_watches[key]
+            if group.synced_watches.__sizeof__() > MAX_TABLE_BYTES_PER_WATCH * (len(group.synced_watches) + 1):
+                group.synced_watches = dict(group.synced_watches.items())
             return
         watches_at_cursor = group.unsynced_by_cursor[watch.cursor]
         del watches_at_cursor[key]

@@ -29,8 +29,8 @@ _USAGE_COUNTERS = {"RLIMIT_DATA": "VmData", "RLIMIT_AS": "VmSize"}
 _CGROUP_V1_UNLIMITED_BYTES = 1 << 60
 """Without a limit, cgroup v1 reports a number near 2^63 that depends on the page size."""
 _RECLAIMABLE_COUNTERS = ("inactive_file", "active_file", "slab_reclaimable")
-OTHER_PROCESSES_INTERVAL_S = 1.0
-"""The node's other processes are measured this often at most, because the kernel walks their page tables for it."""
+SURVEY_INTERVAL_S = 30.0
+"""How often the node's processes are listed and their shared pages counted, for which the kernel walks page tables."""
 _PROCESS_NAME_PREFIX = "dr-"
 """Identifies the node's long-lived processes. The supervisor may also have inherited children of other programs."""
 
@@ -141,9 +141,9 @@ class SystemMemory:
 class NodeMemory:
     """Measures the memory that the processes of a node use. The kv-server calls it, in a process of its own.
 
-    Pages of files do not count, because the kernel can reclaim them. Pages that the processes share since their fork
-    count once, as part of this process. Of every other process only the private pages count, and none if the kernel
-    withholds that number. An error therefore makes the result too low, and rejects no write.
+    Only anonymous pages count, because the kernel can reclaim the pages of files. The pages that the processes share
+    since their fork count once, as part of this process. A process only loses shared pages, so an outdated or withheld
+    number makes the result too low, and rejects no write.
     """
 
     def __init__(
@@ -152,19 +152,20 @@ class NodeMemory:
         self._supervisor_dir = proc_dir / str(supervisor_pid)
         self._proc_dir = proc_dir
         self._clock = clock
-        self._others_kib = 0
-        self._measure_others_at = clock()
+        self._shared_kib_by_process: dict[Path, int] = {}
+        self._survey_at = clock()
 
     def read_used_bytes(self) -> int:
         """Return the memory in use. The cost does not grow with the store."""
         now = self._clock()
-        if now >= self._measure_others_at:
-            self._measure_others_at = now + OTHER_PROCESSES_INTERVAL_S
-            rollups = (read_counters(process_dir / "smaps_rollup") for process_dir in self._find_other_processes())
-            self._others_kib = sum(rollup.get("Private_Dirty", 0) for rollup in rollups)
+        if now >= self._survey_at:
+            self._survey_at = now + SURVEY_INTERVAL_S
+            self._shared_kib_by_process = {path: _read_shared_kib(path) for path in self._find_other_processes()}
 
-        own_kib = read_counters(self._proc_dir / "self/status").get("RssAnon", 0)
-        return 1_024 * (own_kib + self._others_kib)
+        used_kib = _read_anonymous_kib(self._proc_dir / "self")
+        for process_dir, shared_kib in self._shared_kib_by_process.items():
+            used_kib += max(0, _read_anonymous_kib(process_dir) - shared_kib)
+        return 1_024 * used_kib
 
     def _find_other_processes(self) -> Iterator[Path]:
         yield self._supervisor_dir
@@ -177,3 +178,14 @@ class NodeMemory:
         for pid in child_pids - {str(os.getpid())}:
             if read_kernel_text(self._proc_dir / pid / "comm").startswith(_PROCESS_NAME_PREFIX):
                 yield self._proc_dir / pid
+
+
+def _read_anonymous_kib(process_dir: Path) -> int:
+    match = re.search(r"RssAnon:\s+(\d+)", read_kernel_text(process_dir / "status"))
+    return int(match[1]) if match else 0
+
+
+def _read_shared_kib(process_dir: Path) -> int:
+    """Return the anonymous memory that a process shares; all of it if the kernel withholds the private part."""
+    private_kib = read_counters(process_dir / "smaps_rollup").get("Private_Dirty", 0)
+    return max(0, _read_anonymous_kib(process_dir) - private_kib)

@@ -5,7 +5,7 @@ import resource
 
 import pytest
 
-from danube_raft.node.system.memory import MemoryLimit, NodeMemory, SystemMemory, read_counters
+from danube_raft.node.system.memory import SURVEY_INTERVAL_S, MemoryLimit, NodeMemory, SystemMemory, read_counters
 from tests.node.system.kernel_files import write_files
 
 V1_UNLIMITED = 9223372036854771712
@@ -116,14 +116,15 @@ def test_limit_of_another_process_comes_from_its_cgroup(tmp_path):
 def test_node_memory_counts_its_own_processes_and_shared_pages_once(tmp_path):
     def write_process(pid, name, private_kib):
         rollup = f"Rss: 9000 kB\nShared_Dirty: 500 kB\nPrivate_Clean: 70 kB\nPrivate_Dirty: {private_kib} kB"
-        write_files(tmp_path / str(pid), {"comm": name, "smaps_rollup": rollup})
+        status = f"VmRSS: 9000 kB\nRssAnon: {500 + private_kib} kB"
+        write_files(tmp_path / str(pid), {"comm": name, "smaps_rollup": rollup, "status": status})
 
     write_files(tmp_path / "self", {"status": "VmRSS: 9000 kB\nRssAnon: 1000 kB"})
     write_process(os.getpid(), "dr-kv", 500)
     write_process("supervisor", "python", 1)
     write_process("log", "dr-log", 20)
     write_process("sidecar", "fluent-bit", 4_000)
-    write_files(tmp_path / "withheld", {"comm": "dr-etcd"})
+    write_files(tmp_path / "withheld", {"comm": "dr-etcd", "status": "RssAnon: 600 kB"})
     write_files(tmp_path / "supervisor/task/1", {"children": f"{os.getpid()} sidecar exited "})
     write_files(tmp_path / "supervisor/task/2", {"children": "log withheld "})
     now_s = 0
@@ -132,6 +133,7 @@ def test_node_memory_counts_its_own_processes_and_shared_pages_once(tmp_path):
 
     write_files(tmp_path / "self", {"status": "RssAnon: 2000 kB"})
     write_process("log", "dr-log", 30)
-    assert memory.read_used_bytes() == 2_021 * 1_024
-    now_s = 1
+    write_process("exited", "dr-consensus", 100)
     assert memory.read_used_bytes() == 2_031 * 1_024
+    now_s = SURVEY_INTERVAL_S
+    assert memory.read_used_bytes() == 2_131 * 1_024
