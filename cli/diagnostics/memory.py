@@ -4,13 +4,7 @@ from __future__ import annotations
 
 from danube_raft.config import MIB
 from danube_raft.node.condition import LOW_MEMORY, Condition, choose_memory_remedy, is_mostly_leases
-from danube_raft.node.memory_budget import (
-    IDLE_BYTES,
-    MEMORY_PER_STORE_BYTE,
-    describe_oversized_quota,
-    memory_per_quota_byte,
-    required_memory_bytes,
-)
+from danube_raft.node.memory_budget import describe_oversized_quota, memory_per_quota_byte, required_memory_bytes
 from danube_raft.wire.limits import MAX_QUOTA_BYTES
 from danube_raft.wire.status import NodeStatus
 
@@ -24,6 +18,8 @@ MIN_FREE_MEMORY_BYTES = 32 * MIB
 STEP_MEMORY_DIVISOR = 3
 """A snapshot under writes, or a delete of all keys, may need about this fraction of the store's size in memory."""
 CAPACITY_WARNING_RATIO = 0.8
+EMPTY_KV_SERVER_BYTES = 64 * MIB
+"""An upper estimate of the resident memory of a kv-server without a store."""
 MEMORY_PER_CONNECTION_BYTES = 64 << 10
 """An upper estimate for an idle client connection. A restart does not return this memory for long."""
 
@@ -101,14 +97,14 @@ def _check_capacity(survey: Survey) -> list[Finding]:
 
 
 def _estimate_retained_bytes(node: SurveyedNode) -> int:
-    """Return a low estimate of the memory that the kv-server holds although neither its store nor a client needs it."""
+    """Estimate the memory that the kv-server holds although neither its store nor a client needs it."""
     pids = node.status.get("pids", {})
     if len(set(pids.values())) <= 1 or "state_memory_bytes" not in node.status:
         # The process of a node in threads also holds the memory of the application.
         return 0
-    store_bytes = int(MEMORY_PER_STORE_BYTE * node.status["state_memory_bytes"])
     connection_bytes = MEMORY_PER_CONNECTION_BYTES * node.diagnostics.get("descriptors", 0)
-    return max(0, node.diagnostics.get("memory_bytes", 0) - IDLE_BYTES - store_bytes - connection_bytes)
+    needed_bytes = EMPTY_KV_SERVER_BYTES + node.status["state_memory_bytes"] + connection_bytes
+    return max(0, node.diagnostics.get("memory_bytes", 0) - needed_bytes)
 
 
 def _check_retained_memory(node: SurveyedNode, free_bytes: int) -> list[Finding]:
@@ -117,7 +113,7 @@ def _check_retained_memory(node: SurveyedNode, free_bytes: int) -> list[Finding]
     if retained_bytes < max(free_bytes, MIN_FREE_MEMORY_BYTES):
         return []
     text = (
-        f"{node.name} holds at least {format_bytes(retained_bytes)} of memory that its store does not need. Deleted "
+        f"{node.name} holds about {format_bytes(retained_bytes)} of memory that its store does not need. Deleted "
         "data can leave memory fragmented, and only a restart returns that memory"
     )
     return [Finding(WARNING, text, "restart the node, and only one node at a time")]

@@ -97,13 +97,13 @@ def test_store_that_is_mostly_leases_gets_advice_on_leases(healthy_survey, statu
 
 @pytest.mark.parametrize(
     ("process_mib", "left_mib", "pids", "advises_restart"),
-    [(580, 60, (1, 2), True), (580, 4_000, (1, 2), False), (300, 60, (1, 2), False), (580, 60, (1, 1), False)],
+    [(560, 87, (1, 2), True), (560, 4_000, (1, 2), False), (400, 87, (1, 2), False), (560, 87, (1, 1), False)],
 )
 def test_restart_is_advised_only_for_missing_memory_that_it_returns(
     healthy_survey, process_mib, left_mib, pids, advises_restart
 ):
     node = healthy_survey.nodes[1]
-    node.status |= {"state_memory_bytes": 200 << 20, "pids": dict(zip(("kv", "log"), pids, strict=True))}
+    node.status |= {"state_memory_bytes": 351 << 20, "pids": dict(zip(("kv", "log"), pids, strict=True))}
     node.diagnostics |= {"memory_bytes": process_mib << 20, "memory_left_bytes": left_mib << 20}
     assert ("only a restart returns" in str(problems_and_warnings(healthy_survey))) == advises_restart
 
