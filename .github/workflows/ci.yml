@@ -59,7 +59,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        job: [simulator, fuzzer, long-series, large-stores, launchers, mutants, newest-python, last-release]
+        job: [simulator, fuzzer, long-series, large-stores, soak, launchers, mutants, newest-python, last-release]
     container:
       image: rust:1.95-bookworm
       options: --init --privileged

@@ -12,7 +12,7 @@
     scripts/bench put-rate [--release R]   one client's puts on this checkout and on a release, in alternating runs
     scripts/bench sick-node                what clients see while a disk, link or CPU is slow; has its own --help
     scripts/bench spike                    successes and leases under more load than the CPUs serve; has its own --help
-    scripts/bench soak                     two hours of mixed load; memory, disk space and descriptors must not grow
+    scripts/bench soak [--alone]           an accelerated life, after which a cluster must behave like a new one
     scripts/bench upgrade [--release R]    rolling upgrades and downgrades while clients of both versions work
     scripts/bench --compare                danube-raft and etcd through real clients, for the performance page
     scripts/bench --compare --warm         their throughput in seven alternating pairs of runs, for the README
@@ -66,6 +66,7 @@ TABLE_SCENARIOS = {
     "memory-limit": memory_limit,
     "neighbors": neighbors,
     "peak-memory": peak_memory,
+    "soak": soak,
 }
 """Scenarios that also take a `Selection`."""
 NAMED_SCENARIOS: dict[str, Callable[..., Iterator[Measurement | str]]] = {
@@ -74,7 +75,6 @@ NAMED_SCENARIOS: dict[str, Callable[..., Iterator[Measurement | str]]] = {
     "bulk": bulk,
     "idle-memory": idle_memory,
     "put-rate": put_rate,
-    "soak": soak,
     "upgrade": upgrade,
 }
 """Scenarios that run only if they are named. Most of them check guarantees under load."""
@@ -116,7 +116,7 @@ def _build_parser() -> argparse.ArgumentParser:
         metavar="DIR",
         help="with neighbors, or with --warm for the Go client on loopback: measure another checkout as a third store",
     )
-    parser.add_argument("--alone", action="store_true", help="with --compare: skip etcd")
+    parser.add_argument("--alone", action="store_true", help="with --compare or soak: skip etcd")
     parser.add_argument(
         "--rounds",
         type=int,
@@ -223,6 +223,7 @@ def main() -> int:
                 options.rows,
                 options.shapes,
                 options.baseline,
+                options.alone,
             )
             return _run_scenarios(names, scale, selection, options.release)
         return _compare(parser, options, names, scale)

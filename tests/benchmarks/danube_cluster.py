@@ -39,13 +39,16 @@ class DanubeCluster(System):
         addresses = self._advertised_addresses([node.raft_endpoint for node in cluster.nodes])
         for node, address in zip(cluster.nodes, addresses, strict=True):
             node.advertised, node.release = address, self.release_variables
-            use_checkout(node, self.tree)
+            self._configure(node)
         cluster.update_seeds()
         cluster.start()
         self.native_endpoints = cluster.endpoints
         self.etcd_endpoints = [node.environment["DANUBE_RAFT_ETCD_LISTEN"] for node in cluster.nodes]
         with cluster.store() as store:
             until(lambda: store.status()["feature_level"] > 1, "the new cluster to raise its feature level")
+
+    def _configure(self, node: ClusterNode) -> None:
+        use_checkout(node, self.tree)
 
     def _processes(self) -> list[psutil.Process]:
         return [process for node in self.cluster.nodes for process in node.processes()]

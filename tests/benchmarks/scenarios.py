@@ -42,7 +42,7 @@ class Measurement(NamedTuple):
         text = f"{self.label}: {self.value:,.1f} {self.unit}"
         if self.target is None:
             return text
-        return f"{text} (target below {self.target:,.0f}){'' if self.meets_target else ' MISSED'}"
+        return f"{text} (target below {round(self.target, 1):,.10g}){'' if self.meets_target else ' MISSED'}"
 
 
 class PeakSampler:

@@ -1,232 +1,178 @@
-"""`scripts/bench soak`: two hours of mixed load on both client ports, to find resources that grow.
+"""`scripts/bench soak`: an accelerated life with constant live data, after which a cluster must behave like a new one.
 
-The number of keys is constant and the history is full before the first window, so memory, disk space and file
-descriptors should stay level. Leadership is transferred at the start of each window. The cluster takes two backups per
-window. The log, the snapshots and the session records reach their steady sizes in the first third, so the run compares
-the other two thirds.
+A life consists of rounds. Each has puts, lease renewals, short-lived clients, a backup, a compaction and an election.
+A restart would hide a leak, and a replacement would hide what a data directory accumulates, so the nodes age differently:
+
+    node 0    runs all the time
+    node 1    becomes the leader in each round, and is then killed and restarted
+    node 2    is replaced in every second round, by a member with a new address
+
+The old cluster is then compared with a new one that has the same keys and leases. Both are compacted to the same number
+of revisions, because the history is a configured cost. Each figure is that of the worst node. Only danube-raft has
+limits: etcd lives the same life for comparison.
 """
 
-import itertools
-import os
-import threading
-import time
-from base64 import b64encode
-from collections import defaultdict
-from contextlib import closing, contextmanager, suppress
-from pathlib import Path
+from __future__ import annotations
 
-from danube_raft import MetadataStore
-from danube_raft.errors import DanubeRaftError
-from danube_raft_cli.migrate.etcd_grpc import GrpcTransport
-from danube_raft_cli.migrate.etcd_server import EtcdMethod, EtcdRequestError, Server
+import statistics
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.benchmarks import clients
 from tests.benchmarks.guarantees import GuaranteeViolation
 from tests.benchmarks.scenarios import Measurement
-from tests.etcd.api import calls
-from tests.support.nodes.real_cluster import RealCluster
+from tests.benchmarks.soak_clients import LOAD, Work, open_lifelong_watches, send_work
+from tests.benchmarks.soak_clusters import BACKUP_MS, AgingCluster, AgingDanube, AgingEtcd
+from tests.benchmarks.systems import Figures, Scale, Selection
+from tests.support.etcd.hosts import encode
+from tests.support.nodes.real_node import until
 
-WINDOWS = 12
-WINDOW_S = 600
-TICK_S = 0.25
-CHURN_TICKS = 8
-"""Leases, locks, watches and connections are created once in this many ticks."""
-KEYS = 10_000
-HISTORY_EVENTS = 100_000
-BATCH_KEYS = 25
-VALUE = b"v" * 512
-MAX_GROWTH_PERCENT = 15
-RESOURCES = {"memory": "MiB", "disk space": "MiB", "file descriptors": "open"}
-
-
-class MixedLoad:
-    """The clients of both ports. Each call of `tick` sends one round of requests."""
-
-    def __init__(self, cluster, store):
-        self._store = store
-        self._endpoints = cluster.endpoints
-        self._addresses = [node.environment["DANUBE_RAFT_ETCD_LISTEN"] for node in cluster.nodes]
-        hosts = [address.split(":") for address in self._addresses]
-        self._etcd = [GrpcTransport(Server(host, int(port), None), 30) for host, port in hosts]
-        self._ticks = itertools.count()
-        self.latencies = defaultdict(list)
-        self.errors = []
-
-    def close(self):
-        for connection in self._etcd:
-            connection.close()
-
-    def tick(self):
-        number = next(self._ticks)
-        try:
-            self._read_and_write(number)
-            if number % CHURN_TICKS == 0:
-                self._churn_native(number // CHURN_TICKS)
-                self._churn_etcd(number // CHURN_TICKS)
-        except (DanubeRaftError, EtcdRequestError) as error:
-            self.errors.append(repr(error))
-
-    def _read_and_write(self, number):
-        first_key, node = number * BATCH_KEYS, number % len(self._etcd)
-        self._store.put_many((f"/soak/keys/{(first_key + step) % KEYS}", VALUE) for step in range(BATCH_KEYS))
-        value = b"%d" % number
-        with self._timed("put"):
-            self._store.put("/soak/counter", value)
-        with self._timed("etcd get"):
-            etcd_value = self._call(node, "KV/Range", key=b"/soak/counter")["kvs"][0]["value"]
-        with self._timed("etcd put"):
-            self._call(node, "KV/Put", key=b"/soak/etcd", value=value)
-        with self._timed("get"):
-            record = self._store.get("/soak/etcd", consistency="linearizable")
-        if etcd_value not in (value, b64encode(value).decode()) or record.raw != value:
-            raise GuaranteeViolation(f"a read missed the write of {value} through the other port")
-
-    def _churn_native(self, number):
-        with MetadataStore(self._endpoints[number % len(self._endpoints)], raw=True) as store:
-            with store.watch("/soak/leased/") as watch:
-                store.put_with_ttl(f"/soak/leased/native/{number}", VALUE, 5_000)
-                next(watch)
-            with store.lock("/soak/lock", ttl_ms=10_000):
-                store.allocate_monotonic_id("/soak/ids")
-
-    def _churn_etcd(self, number):
-        node, key = number % len(self._etcd), f"/soak/leased/etcd/{number}".encode()
-        with calls.start_call(self._addresses[node], "Watch/Watch", {"create_request": {"key": key}}) as watch:
-            watch.receive()
-            lease = self._call(node, "Lease/LeaseGrant", TTL=5)["ID"]
-            self._call(node, "KV/Put", key=key, value=VALUE, lease=lease)
-            watch.receive()
-        calls.call(self._addresses[node], "KV/Range", {"key": key}, "json")
-        if number % 2:
-            self._call(node, "Lease/LeaseRevoke", ID=lease)
-
-    def _call(self, node, method, **fields):
-        request = {
-            name: b64encode(value).decode() if isinstance(value, bytes) else value for name, value in fields.items()
-        }
-        (response,) = self._etcd[node].exchange(EtcdMethod(calls.GRPC_PATHS[method], ""), request, "")
-        return response
-
-    @contextmanager
-    def _timed(self, name):
-        started_at = time.monotonic()
-        yield
-        self.latencies[name].append(time.monotonic() - started_at)
+ROUNDS = 400
+ROUND_WORK = Work(puts=8_000, renewals=8_000, visitors=60, other_visitors=6)
+NEW_CLUSTER_WORK = Work(puts=LOAD.keys, renewals=0, visitors=3, other_visitors=3)
+"""Writes each key once, and makes each node load the code that the visitors need."""
+HISTORY_REVISIONS = LOAD.keys
+RESTARTED_NODE = 1
+LATENCY_RUN_S = 0.5
+ALL_KEYS = {"key": encode("\0"), "range_end": encode("\0")}
 
 
-class Watchers:
-    """One watch per port that stays open during the whole run. Each checks that it receives every version of a key."""
+class Limit(NamedTuple):
+    """An old cluster's figure must stay below `factor` times the new cluster's, plus `margin`."""
 
-    def __init__(self, cluster, store):
-        self.versions = {"native": 0, "etcd": 0}
-        self.gaps = []
-        address = cluster.nodes[0].environment["DANUBE_RAFT_ETCD_LISTEN"]
-        request = {"create_request": {"key": b"/soak/counter"}}
-        etcd = calls.start_call(address, "Watch/Watch", request).thing
-        etcd.receive()
-        self._native = store.watch("/soak/counter")
-        self._readers = [
-            threading.Thread(target=self._read_native, daemon=True),
-            threading.Thread(target=self._read_etcd, args=(etcd,), daemon=True),
-        ]
-        for reader in self._readers:
-            reader.start()
-
-    def _read_native(self):
-        with suppress(DanubeRaftError):
-            for event in self._native:
-                self._record_version("native", event.record.version)
-
-    def _read_etcd(self, call):
-        # The stream fails when the cluster stops. `soak` reports a watch that has failed earlier.
-        with closing(call), suppress(OSError, AssertionError):
-            while "code" not in (response := call.receive()):
-                for event in response.get("events", ()):
-                    self._record_version("etcd", int(event["kv"]["version"]))
-
-    def _record_version(self, port, version):
-        if version != self.versions[port] + 1:
-            self.gaps.append(f"the {port} watch received version {version} after {self.versions[port]}")
-        self.versions[port] = version
+    unit: str
+    factor: float
+    margin: float
 
 
-def soak(directory, scale):
-    """two hours of mixed load on both ports, with watches, leases, backups and a leader change every ten minutes"""
-    window_s = WINDOW_S * scale.share
-    cluster = RealCluster(directory, etcd=True, backup_ms=max(1_000, int(window_s * 500)), backup_keep=2)
-    backups = directory / "backups"
-    backups.mkdir()
-    for node in cluster.nodes:
-        node.environment["DANUBE_RAFT_BACKUP_DIR"] = str(backups)
-    with cluster, cluster.store(raw=True) as store, closing(MixedLoad(cluster, store)) as load:
-        store.put_many((f"/soak/keys/{number % KEYS}", VALUE) for number in range(scale.apply(HISTORY_EVENTS)))
-        watchers, peaks = Watchers(cluster, store), []
-        for window in range(1, WINDOWS + 1):
-            store.transfer_leadership()
-            cpu_s = _cpu_s(cluster)
-            peaks.append(_run_window(cluster, load, window_s))
-            usage = ", ".join(f"{name} {value:,.0f} {RESOURCES[name]}" for name, value in peaks[-1].items())
-            p99 = ", ".join(f"{name} {_p99_ms(times):.0f}" for name, times in load.latencies.items())
-            yield f"window {window}: peak {usage}; CPU time {_cpu_s(cluster) - cpu_s:.0f} s; p99 in ms: {p99}"
-            load.latencies.clear()
-        last_version = store.get("/soak/counter").version
-        cluster.until(lambda: watchers.gaps or min(watchers.versions.values()) == last_version, "both watches")
-        if watchers.gaps:
-            raise GuaranteeViolation(watchers.gaps[0])
-        yield from load.errors[:10]
-        yield Measurement("failed requests", len(load.errors), "requests", 1)
-        backup_files = list(backups.glob("*.snap"))
-        if not backup_files:
-            raise GuaranteeViolation("the cluster took no backup")
-        yield Measurement("age of the newest backup", time.time() - max(map(os.path.getmtime, backup_files)), "s")
-    windows_per_third = WINDOWS // 3
-    for name in RESOURCES:
-        middle_peak, last_peak = (
-            max(peak[name] for peak in peaks[start:][:windows_per_third])
-            for start in (windows_per_third, 2 * windows_per_third)
-        )
-        yield Measurement(f"growth of {name}", 100 * (last_peak / middle_peak - 1), "%", MAX_GROWTH_PERCENT)
+START, MEMORY, DESCRIPTORS, DISK, LATENCY = "CPU time of a start", "memory", "descriptors", "disk", "median put latency"
+LIMITS = {
+    START: Limit("s", 2, 1),
+    # `log_cache_bytes`, and as much again for RocksDB's buffers and the expired sessions.
+    MEMORY: Limit("MiB", 1, 64),
+    # The files of the retained log.
+    DESCRIPTORS: Limit("open", 1, 32),
+    # The log reaches back to the older snapshot, which is up to twice `snapshot_log_bytes`. RocksDB frees it with a delay.
+    DISK: Limit("MiB", 1, 160),
+    LATENCY: Limit("ms", 1.5, 0.5),
+}
 
 
-def _run_window(cluster, load, seconds):
-    """Send the load, and return the peak of each resource, summed over the nodes."""
-    end, pause = time.monotonic() + seconds, threading.Event()
-    peaks = dict.fromkeys(RESOURCES, 0)
-    for number in itertools.count():
-        started_at = time.monotonic()
-        if started_at >= end:
-            return peaks
-        load.tick()
-        if number % 40 == 0:
-            peaks = {name: max(peaks[name], value) for name, value in _resources(cluster).items()}
-        pause.wait(started_at + TICK_S - time.monotonic())
-    return peaks
+def soak(directory: Path, scale: Scale, selection: Selection) -> Iterator[Measurement | str]:
+    """an accelerated life with constant live data; the worst node of the old cluster beside that of a new one"""
+    round_count = scale.apply(ROUNDS)
+    for kind in (AgingDanube,) if selection.alone else (AgingDanube, AgingEtcd):
+        with kind(directory / f"{kind.name}-old", tree=selection.tree) as old:
+            started_at = time.monotonic()
+            failure_count = _live(old, round_count)
+            yield f"{kind.name}, in {time.monotonic() - started_at:.0f} s: {_describe_life(old, round_count)}"
+            with kind(directory / f"{kind.name}-new", tree=selection.tree) as new:
+                failure_count += _fill(new)
+                old_figures, new_figures = _measure(old, new, selection.rounds)
+        has_limits = kind is AgingDanube
+        yield Measurement(f"{kind.name}, failed requests", failure_count, "requests", 1 if has_limits else None)
+        for measurement in compare(kind.name, old_figures, new_figures):
+            yield measurement if has_limits else measurement._replace(target=None)
 
 
-def _resources(cluster):
-    processes = _processes(cluster)
-    return {
-        "memory": sum(process.memory_full_info().pss for process in processes) / 2**20,
-        "disk space": sum(_disk_bytes(node.data_dir) for node in cluster.nodes) / 2**20,
-        "file descriptors": sum(process.num_fds() for process in processes),
+def compare(store: str, old: Figures, new: Figures) -> Iterator[Measurement]:
+    """The old cluster's figures, with the targets that follow from the new cluster's."""
+    for name, limit in LIMITS.items():
+        label = f"{store}, {name}, new: {new[name]:,.1f} {limit.unit}, old"
+        yield Measurement(label, old[name], limit.unit, limit.factor * new[name] + limit.margin)
+
+
+def _live(cluster: AgingCluster, round_count: int) -> int:
+    """Age a cluster, and return the number of failed requests."""
+    failure_count = 0
+    with open_lifelong_watches(cluster) as check_watches:
+        for number in range(round_count):
+            # The load comes last, so that the life does not end with a node that has just started.
+            if number % 2 == 0:
+                cluster.replace_last_node()
+            cluster.transfer_leadership(RESTARTED_NODE)
+            cluster.kill_and_restart(RESTARTED_NODE)
+            failure_count += send_work(cluster, ROUND_WORK)
+            check_watches()
+            _compact(cluster)
+            usage = ", ".join(f"{name} {value:,.0f}" for name, value in _measure_usage(cluster).items())
+            print(f"{cluster.name}, round {number + 1} of {round_count}: {usage}", file=sys.stderr, flush=True)
+    if isinstance(cluster, AgingDanube):
+        _await_scheduled_backup(cluster)
+    return failure_count
+
+
+def _describe_life(cluster: AgingCluster, round_count: int) -> str:
+    other_kind_count = 4 if isinstance(cluster, AgingDanube) else 1
+    counts = {
+        "puts": round_count * ROUND_WORK.puts,
+        "renewals": round_count * ROUND_WORK.renewals,
+        "short-lived clients": round_count * (ROUND_WORK.visitors + other_kind_count * ROUND_WORK.other_visitors),
+        "kills of the leader": round_count,
+        "downloaded backups": round_count,
+        "replaced members": (round_count + 1) // 2,
     }
+    return ", ".join(f"{name} {count:,}" for name, count in counts.items())
 
 
-def _processes(cluster):
-    """The supervisors and their children."""
-    return [process for node in cluster.nodes for process in (node.processes()[0], *node.processes()[0].children())]
+def _await_scheduled_backup(cluster: AgingDanube) -> None:
+    earliest_time = time.time() - 2 * BACKUP_MS / 1e3
+
+    def has_recent_backup() -> bool:
+        with suppress(FileNotFoundError):
+            return any(file.stat().st_mtime > earliest_time for file in cluster.backup_dir.glob("*.snap"))
+        return False
+
+    until(has_recent_backup, "a scheduled backup of the old cluster")
 
 
-def _cpu_s(cluster):
-    return sum(sum(process.cpu_times()[:2]) for process in _processes(cluster))
+def _fill(cluster: AgingCluster) -> int:
+    """Give a new cluster the data of an old one, and return the number of failed requests."""
+    with open_lifelong_watches(cluster) as check_watches:
+        failure_count = send_work(cluster, NEW_CLUSTER_WORK)
+        check_watches()
+    _compact(cluster)
+    return failure_count
 
 
-def _disk_bytes(directory):
-    total = 0
-    for parent, _, names in os.walk(directory):
-        for name in names:
-            with suppress(FileNotFoundError):
-                total += Path(parent, name).stat().st_blocks * 512
-    return total
+def _compact(cluster: AgingCluster) -> None:
+    revision = int(cluster.call("kv/range", key=encode("any"))["header"]["revision"])
+    cluster.call("kv/compaction", revision=revision - HISTORY_REVISIONS)
 
 
-def _p99_ms(times):
-    return sorted(times)[len(times) * 99 // 100] * 1_000
+def _read_live_data(cluster: AgingCluster) -> dict[str, str | None]:
+    """The keys and their values, once the leases of all visitors have expired."""
+    until(lambda: len(cluster.call("lease/leases")["leases"]) == LOAD.clients, "the visitors' leases to expire")
+    return {record["key"]: record.get("value") for record in cluster.call("kv/range", **ALL_KEYS)["kvs"]}
+
+
+def _measure(old: AgingCluster, new: AgingCluster, latency_run_count: int) -> tuple[Figures, Figures]:
+    """The clusters take turns, so that a change in the machine's speed affects both."""
+    if _read_live_data(old) != _read_live_data(new):
+        raise GuaranteeViolation("the old and the new cluster hold different data")
+    figures = {cluster: _measure_usage(cluster) for cluster in (old, new)}
+
+    # The latency needs the old processes, so it precedes the starts.
+    latencies_ms: dict[AgingCluster, list[float]] = {old: [], new: []}
+    for cluster in (old, new) * latency_run_count:
+        load = clients.Load("put", warm_up_s=LATENCY_RUN_S / 5)
+        latencies_ms[cluster].append(clients.run(cluster, clients.GO, load, LATENCY_RUN_S)["p50_ms"])
+
+    starts_s: dict[AgingCluster, list[float]] = {old: [], new: []}
+    for node in range(old.node_count):
+        for cluster in (old, new):
+            starts_s[cluster].append(cluster.measure_start_cpu_s(node))
+
+    for cluster in (old, new):
+        figures[cluster][LATENCY] = statistics.median(latencies_ms[cluster])
+        figures[cluster][START] = max(starts_s[cluster])
+    return figures[old], figures[new]
+
+
+def _measure_usage(cluster: AgingCluster) -> Figures:
+    meters = {MEMORY: cluster.measure_memory_mib, DESCRIPTORS: cluster.count_descriptors, DISK: cluster.measure_disk_mib}
+    return {name: max(map(meter, range(cluster.node_count))) for name, meter in meters.items()}

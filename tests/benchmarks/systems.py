@@ -57,6 +57,7 @@ class Selection(NamedTuple):
     rows: Sequence[str] | None
     shapes: Sequence[str] | None
     baseline: Path | None = None
+    alone: bool = False
 
     def has_row(self, name: str) -> bool:
         """Whether the row is measured."""

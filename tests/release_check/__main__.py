@@ -3,6 +3,7 @@
 parts:
   mutants       the tests detect every known bug
   sample        a sample of every long series passes
+  short-soak    a cluster that has aged for some minutes behaves like a new one
   last-release  the last release's Python and Rust tests pass
   comparison    the following parts, each with the nodes and clients of either version:
     faults        failed requests, lost leases, latency, recovery time, late events and new connections of each client
@@ -46,7 +47,7 @@ from tests.release_check.steady_load import measure_steady_load
 from tests.release_check.verdict import Figure, Plan, Round, Row, compare
 from tests.support.compatibility.release import CHECKOUT, RELEASES, Release, ReleaseUnavailableError, extract_release
 
-NIGHTLY_JOBS = ("mutants", "sample", "last-release")
+NIGHTLY_JOBS = ("mutants", "sample", "short-soak", "last-release")
 ALTERNATING = {"steady": measure_steady_load, "costs": measure_costs, "commands": measure_commands}
 """These need the machine to themselves, so the versions take turns."""
 COMPARISONS = (*faults.CASES, *fleets.CASES, *ALTERNATING)

@@ -232,6 +232,8 @@ func main() {
 		result = runLight(clientv3.OpGet(key(0)))
 	case "light-put":
 		result = runLight(clientv3.OpPut("/light", value))
+	case "soak":
+		result = soak()
 	case "next-write":
 		result = nextWrite()
 	default:
