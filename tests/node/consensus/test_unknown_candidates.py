@@ -131,6 +131,13 @@ def test_untrusted_or_outdated_report_admits_no_node(start_node, fields):
     assert not node.handler.is_known_key(KEYED_MEMBERS[3].key)
 
 
+def test_report_is_dropped_once_a_commit_overtakes_it(start_node):
+    node = start_node()
+    report(node, latest_configuration_index=5)
+    node.advance(Config().heartbeat_ms)
+    assert not node.handler._known_nodes._reported_entries
+
+
 @pytest.mark.parametrize("is_removal_in_own_log", [True, False])
 def test_report_does_not_readmit_removed_node(start_node, is_removal_in_own_log):
     """The reporter's entry is from an old term, so its index may exceed the index of the removal."""

@@ -70,7 +70,7 @@ class KnownNodes(Collaborator):
         self.remote_configuration = ConfigurationEntry(0, Configuration())
         """The newest committed configuration that another node has reported."""
         self._reported_entries: dict[str, ConfigurationEntry] = {}
-        """By address: the last configuration in the log of the node that responded there."""
+        """By address: the last configuration in the log of the node that responded there, until a commit overtakes it."""
         self._uncommitted_members: list[Member] = []
 
         self._changed_addresses: dict[int, str] = {}
@@ -209,10 +209,15 @@ class KnownNodes(Collaborator):
 
         expired_ids = [node_id for node_id, (_, expires_at) in self._former_members.items() if now >= expires_at]
         newest_configurations = (self.remote_configuration.configuration, self.configuration)
+        newest_committed_index = max(committed_index, self.remote_configuration.entry_index)
+        self._reported_entries = {
+            address: entry
+            for address, entry in self._reported_entries.items()
+            if entry.entry_index > newest_committed_index
+        }
         uncommitted_members = [
             member
-            for index, configuration in self._reported_entries.values()
-            if index > max(committed_index, self.remote_configuration.entry_index)
+            for _, configuration in self._reported_entries.values()
             for member in configuration.members
             if core.leader_id in (0, member.node_id)
             and not any(was_removed(member.node_id, each) for each in newest_configurations)
