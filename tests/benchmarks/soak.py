@@ -1,7 +1,7 @@
 """`scripts/bench soak`: an accelerated life with constant live data, after which a cluster must behave like a new one.
 
 A life consists of rounds. Each has puts, lease renewals, short-lived clients, a backup, a compaction and an election.
-A restart would hide a leak, and a replacement would hide what a data directory accumulates, so the nodes age differently:
+A restart would hide a leak, and a replacement would hide what piles up on disk, so the nodes age differently:
 
     node 0    runs all the time
     node 1    becomes the leader in each round, and is then killed and restarted
@@ -56,7 +56,7 @@ LIMITS = {
     MEMORY: Limit("MiB", 1, 64),
     # The files of the retained log.
     DESCRIPTORS: Limit("open", 1, 32),
-    # The log reaches back to the older snapshot, which is up to twice `snapshot_log_bytes`. RocksDB frees it with a delay.
+    # The log reaches back to the older snapshot, up to twice `snapshot_log_bytes`. RocksDB frees it with a delay.
     DISK: Limit("MiB", 1, 160),
     LATENCY: Limit("ms", 1.5, 0.5),
 }
@@ -174,5 +174,9 @@ def _measure(old: AgingCluster, new: AgingCluster, latency_run_count: int) -> tu
 
 
 def _measure_usage(cluster: AgingCluster) -> Figures:
-    meters = {MEMORY: cluster.measure_memory_mib, DESCRIPTORS: cluster.count_descriptors, DISK: cluster.measure_disk_mib}
+    meters = {
+        MEMORY: cluster.measure_memory_mib,
+        DESCRIPTORS: cluster.count_descriptors,
+        DISK: cluster.measure_disk_mib,
+    }
     return {name: max(map(meter, range(cluster.node_count))) for name, meter in meters.items()}

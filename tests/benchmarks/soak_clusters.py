@@ -1,4 +1,4 @@
-"""The clusters of `scripts/bench soak`: what an operator does to either store over the years, and what its nodes use."""
+"""The clusters of `scripts/bench soak`: what an operator does to either store, and what its nodes use."""
 
 from __future__ import annotations
 
@@ -42,7 +42,9 @@ class AgingCluster(System):
     def call(self, path: str, node: int = 0, **fields: object) -> dict:
         """The response of a node's JSON gateway to a request, which is retried until it succeeds."""
         address = self.etcd_endpoints[node]
-        return until(lambda: "header" in (reply := post_json(address, path, **fields)) and reply, f"{path} on {address}")
+        return until(
+            lambda: "header" in (reply := post_json(address, path, **fields)) and reply, f"{path} on {address}"
+        )
 
     def get_member_id(self, node: int) -> str:
         """A node's member ID in the etcd API."""

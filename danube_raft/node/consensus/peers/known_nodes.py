@@ -70,7 +70,7 @@ class KnownNodes(Collaborator):
         self.remote_configuration = ConfigurationEntry(0, Configuration())
         """The newest committed configuration that another node has reported."""
         self._reported_entries: dict[str, ConfigurationEntry] = {}
-        """By address: the last configuration in the log of the node that responded there, until a commit overtakes it."""
+        """By address: the last configuration in the log of the node that responded there, while it is uncommitted."""
         self._uncommitted_members: list[Member] = []
 
         self._changed_addresses: dict[int, str] = {}
