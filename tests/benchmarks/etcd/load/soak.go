@@ -97,7 +97,8 @@ func visit(bounded context.Context, _, number int) error {
 		return err
 	}
 	defer client.Close()
-	session, err := concurrency.NewSession(client, concurrency.WithTTL(visitorLeaseSeconds), concurrency.WithContext(bounded))
+	session, err := concurrency.NewSession(client,
+		concurrency.WithTTL(visitorLeaseSeconds), concurrency.WithContext(bounded))
 	if err != nil {
 		return err
 	}
