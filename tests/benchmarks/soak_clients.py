@@ -13,6 +13,7 @@ import subprocess
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
 from typing import NamedTuple
 
 from danube_raft import AsyncMetadataStore, MetadataStore
@@ -23,6 +24,7 @@ from tests.benchmarks.soak_clusters import AgingCluster, AgingDanube
 from tests.etcd.api import calls
 from tests.support.etcd.hosts import encode
 from tests.support.nodes.real_node import WAIT_S
+from tests.support.nodes.server_process import kill_at_exit
 
 LOAD = clients.Load("soak", clients=8, instances=3)
 """Few clients share few log entries, so the log ages about as fast as the machine allows."""
@@ -46,7 +48,7 @@ def send_work(cluster: AgingCluster, work: Work) -> int:
     """Send the requests, and return the number of failures. They are printed to standard error."""
     parameters = LOAD._asdict() | work._asdict() | {"endpoints": ",".join(cluster.etcd_endpoints)}
     command = [*clients.load_command(clients.GO, cluster.name, cluster.tree), json.dumps(parameters)]
-    output = subprocess.check_output(command, timeout=clients.OVERTIME_S)
+    failure_count = _run_go_load(command)
     for number in range(work.other_visitors):
         node = number % cluster.node_count
         _visit_with_json(cluster, node)
@@ -55,6 +57,18 @@ def send_work(cluster: AgingCluster, work: Work) -> int:
             _visit_with_sync_client(endpoint)
             asyncio.run(_visit_with_asyncio_client(endpoint))
             _visit_with_req_example(endpoint)
+    return failure_count
+
+
+def _run_go_load(command: list[str | Path]) -> int:
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        kill_at_exit(process.pid)
+        try:
+            output, _ = process.communicate(timeout=clients.OVERTIME_S)
+        finally:
+            process.kill()
+    if process.returncode:
+        raise subprocess.CalledProcessError(process.returncode, command)
     return json.loads(output)["failures"]
 
 
