@@ -120,3 +120,25 @@ def test_download_defers_early_snapshots(tmp_path, is_abandoned):
     else:
         node.send_and_run("snapshot_chunk", 2, snapshot.index, 1, 100, snapshot.size_bytes)
     assert node.peek(local.GetChain)
+
+
+def test_limit_grows_with_the_size_of_the_values(tmp_path):
+    node = start_node(tmp_path)
+    node.commit(*(put(index, f"/large{index}", bytes(MIN_WORK * 1_024)) for index in range(1, 9)))
+    commit_puts(node, MIN_ENTRIES - 8)
+    node.complete_snapshot()
+    node.advance(60_000)
+
+    commit_puts(node, 2 * MIN_ENTRIES - 1)
+    assert not node.peek(local.GetChain)
+    commit_puts(node, 10)
+    assert node.peek(local.GetChain)
+
+
+@pytest.mark.parametrize(("spare_bytes", "is_taken"), [(50_000, False), (200_000, True)])
+def test_early_snapshot_leaves_the_disk_reserve_to_writes(tmp_path, spare_bytes, is_taken):
+    node = start_node(tmp_path)
+    node.receive_from_consensus(local.SpaceStatus(free_bytes=(256 << 20) + spare_bytes, spare_bytes=spare_bytes))
+    node.commit(put(1, "/large", bytes(100_000)))
+    commit_puts(node, MIN_ENTRIES)
+    assert bool(node.peek(local.GetChain)) == is_taken

@@ -2,13 +2,15 @@
 
 A small entry costs as much CPU time to replay as a large one, so `snapshot_log_bytes` does not limit that time.
 
-    work since the last snapshot (`Machine.applied_work`) < max(MIN_WORK, (keys + leases) / ITEMS_PER_WORK)
+    work since the last snapshot (`Machine.applied_work`)
+        < max(MIN_WORK, (keys + leases) / ITEMS_PER_WORK, state bytes / STATE_BYTES_PER_WORK)
 
 Replaying that much takes under a second, or about as long as loading the state. The limit is exceeded only during:
 
 - the pause after a snapshot, which is `PAUSE_FACTOR` times its duration. Under a high load, early snapshots are
   therefore cheap or rare.
 - a client's download of a snapshot, because further snapshots would delete its file.
+- a shortage of disk space, because a snapshot that takes the node's reserve would stop writes.
 
 A `snapshot_log_bytes` above the default requests fewer snapshots, so it disables early snapshots.
 """
@@ -21,6 +23,7 @@ from danube_raft.kv.machine import WORK_PER_ENTRY, Machine
 MIN_WORK = 10_000 * (WORK_PER_ENTRY + 1)
 """The work of 10,000 entries with one command each."""
 ITEMS_PER_WORK = 4
+STATE_BYTES_PER_WORK = 4_096
 PAUSE_FACTOR = 50
 MIN_PAUSE_MS = 2_000
 MAX_PAUSE_MS = 600_000
@@ -50,7 +53,8 @@ class ReplayLimit:
         """Count the work from this state on."""
         if self._is_enabled:
             item_count = len(machine.history.records) + len(machine.leases)
-            self.work_threshold = machine.applied_work + max(MIN_WORK, item_count // ITEMS_PER_WORK)
+            load_work = max(item_count // ITEMS_PER_WORK, machine.state_bytes // STATE_BYTES_PER_WORK)
+            self.work_threshold = machine.applied_work + max(MIN_WORK, load_work)
 
     def pause(self, snapshot_duration_ms: int, now: int) -> None:
         """Start the pause that follows a snapshot of this duration."""

@@ -261,13 +261,21 @@ class SnapshotService(Service):
         """Whether a snapshot is expected to fit on the disk, and to leave enough space for the log."""
         if self.files.read_only or now < self._failure_backoff_until:
             return False
+        free_bytes = self._replica.space.free_bytes
+        is_free_space_unknown = free_bytes < 0
+        return is_free_space_unknown or free_bytes >= self._estimate_snapshot_bytes() + LOG_HEADROOM_BYTES
+
+    def _can_write_early_snapshot(self, now: int) -> bool:
+        """Whether a snapshot is also expected to leave the reserve, below which the node rejects writes."""
+        spare_bytes = self._replica.space.spare_bytes
+        is_space_short = 0 <= spare_bytes < self._estimate_snapshot_bytes()
+        return not is_space_short and self._can_write_snapshot(now)
+
+    def _estimate_snapshot_bytes(self) -> int:
         state_bytes = self._replica.machine.state_bytes
         newest = self.files.newest
         growth_bytes = max(0, state_bytes - self._state_bytes_at_last_snapshot)
-        estimated_bytes = state_bytes if newest is None else min(state_bytes, newest.size + growth_bytes)
-        free_bytes = self._replica.space.free_bytes
-        is_free_space_unknown = free_bytes < 0
-        return is_free_space_unknown or free_bytes >= estimated_bytes + LOG_HEADROOM_BYTES
+        return state_bytes if newest is None else min(state_bytes, newest.size + growth_bytes)
 
     def _should_reclaim_space(self, now: int) -> bool:
         """Whether disk space is short, and a snapshot would free some."""
@@ -370,7 +378,7 @@ class SnapshotService(Service):
             self._start_snapshot(now, is_early=False)
         elif now >= self._early_snapshot_starts_at:
             self._early_snapshot_due_at = NEVER
-            if self._snapshot_due_at == NEVER and self._can_write_snapshot(now):
+            if self._snapshot_due_at == NEVER and self._can_write_early_snapshot(now):
                 self._start_snapshot(now, is_early=True)
 
     def _start_snapshot(self, now: int, *, is_early: bool) -> None:
