@@ -23,6 +23,8 @@ from danube_raft.storage.disk_space import free_bytes
 
 LOG_MARGIN_DIVISOR = 8
 """Backups leave the log this fraction of the space that the node requires, in addition to that space."""
+MAX_LOG_MARGIN_BYTES = 64 * MIB
+"""By default, this much log triggers a snapshot, which frees older log."""
 
 
 class BackupVolume:
@@ -40,7 +42,7 @@ class BackupVolume:
             self.holds_data_dir = False
 
         required_bytes = required_disk_bytes(low_space_bytes, snapshot_bytes) if self.holds_data_dir else 0
-        self._reserve_bytes = required_bytes + required_bytes // LOG_MARGIN_DIVISOR
+        self._reserve_bytes = required_bytes + min(required_bytes // LOG_MARGIN_DIVISOR, MAX_LOG_MARGIN_BYTES)
 
     def max_keep_count(self, stored_bytes: int) -> int | None:
         """The highest `backup_keep` that fits, if the present backups use `stored_bytes`; None if it is unknown."""

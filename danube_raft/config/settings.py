@@ -279,7 +279,7 @@ class Config:
     snapshot_log_bytes: int = setting(STORAGE, 64 * MIB, low=100,
         doc="Amount of Raft log after which a node takes its next regular snapshot. The threshold is the size of the "
             "last snapshot if that is larger, and lower while disk space is short. The default is at most 1/16 of the "
-            "volume. Unless it is above 64 MiB, a node also takes early snapshots, which keep its start short.")
+            "volume. With the default value, a node also takes early snapshots, which keep its start short.")
     digest_ms: int = setting(MONITORING, 600_000, low=0, high=1 << 40,
         doc="Interval between digests, which compare the state of all nodes to detect divergence. A digest also "
             "raises the feature level once all members support a higher level. With 0, digests run only on request "

@@ -18,6 +18,7 @@ import os
 import resource
 import signal
 import sys
+import threading
 from typing import NoReturn, cast
 
 from danube_raft.errors import Fatal
@@ -134,8 +135,14 @@ def run(process_name: str, boot: Boot) -> int:
 def _register_stack_dumps() -> None:
     # This dump works in a stalled process, but can crash a running one, because it reads the stacks without the GIL.
     faulthandler.register(STALL_DUMP_SIGNAL, all_threads=True)
-    signal.signal(signal.SIGUSR1, lambda _number, _frame: faulthandler.dump_traceback(file=2))
-    signal.siginterrupt(signal.SIGUSR1, False)
+    # Later threads inherit the mask, so only this thread receives the signal, even while the main thread hangs.
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    threading.Thread(target=_dump_stacks_on_request, name="stack-dumps", daemon=True).start()
+
+
+def _dump_stacks_on_request() -> None:
+    while signal.sigwait([signal.SIGUSR1]):
+        faulthandler.dump_traceback(file=2)
 
 
 def _prepare_and_run(process_name: str, data_dir: str) -> int:

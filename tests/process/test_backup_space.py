@@ -1,11 +1,13 @@
 """Scheduled backups on small real volumes, and after Python was replaced."""
 
+import hashlib
 import os
 import sys
 from contextlib import closing
 
 import pytest
 
+from danube_raft.backup.catalog import backup_name
 from danube_raft.backup.volume import BackupVolume
 from danube_raft.config import MIB, Config
 from danube_raft.errors import DiskFull
@@ -64,6 +66,16 @@ def test_reserve_applies_only_to_the_data_volume(tmp_path):
         with pytest.raises(DiskFull), (directory / "backup").open("wb", buffering=0) as file:
             file.writelines(volume.guard_reserve([bytes(MIB)] * 16))
         assert free_bytes(directory) >= 8 * MIB
+
+
+def test_worker_serves_a_supervisor_that_was_not_restarted_since_0_9_0(tmp_path):
+    names = [backup_name(7, started_at) for started_at in (1_000, 2_000, 3_000)]
+    for name in names:
+        (tmp_path / name).write_bytes(b"data" + hashlib.sha256(b"data").digest())
+    with closing(BackupWorker(Config(backup_dir=str(tmp_path)))) as worker:
+        worker._settings = [str(tmp_path), ""]
+        worker.call("apply_retention", 7, names[-1], 2)
+    assert sorted(path.name for path in tmp_path.iterdir()) == names[1:]
 
 
 @pytest.mark.parametrize(("new_target", "change"), [("/bin/false", "replaced"), ("missing", "removed")])

@@ -48,7 +48,7 @@ class BackupTasks:
         return read_recipients(Path(self._recipients_file)) if self._recipients_file else []
 
     def _find_volume(self, snapshot_bytes: int) -> BackupVolume | None:
-        if is_url(self._backup_dir):
+        if is_url(self._backup_dir) or not self._data_dir:
             return None
         return BackupVolume(Path(self._backup_dir), Path(self._data_dir), self._low_space_bytes, snapshot_bytes)
 
@@ -98,8 +98,16 @@ class BackupTasks:
         return verify_kept_backups(self._location, cluster_id, newest_name, keep_count, known_verdicts)
 
     def apply_retention(
-        self, cluster_id: int, newest_name: str, keep_count: int, is_intact_by_name: dict[str, bool | None]
+        self,
+        cluster_id: int,
+        newest_name: str,
+        keep_count: int,
+        is_intact_by_name: dict[str, bool | None] | None = None,
     ) -> None:
+        """Delete the expired backups. A supervisor of 0.9.0 has no verdicts (see `main`)."""
+        if is_intact_by_name is None:
+            verdicts, _ = self.verify_backups(cluster_id, newest_name, keep_count, {})
+            is_intact_by_name = {name: verdict.is_intact for name, verdict in verdicts.items()}
         delete_expired_files(self._location, cluster_id, newest_name, keep_count, is_intact_by_name, self._on_progress)
 
 
@@ -117,7 +125,9 @@ def main() -> None:
     prepare_child("danube-backup", os.getppid())
     # A service manager signals all processes of the node. The supervisor then stops this process.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    backup_dir, recipients_file, data_dir, low_space_bytes = read_request()
+    # Between an upgrade and its restart, a supervisor of 0.9.0 starts this worker, and sends only two settings.
+    backup_dir, recipients_file, *space_settings = read_request()
+    data_dir, low_space_bytes = space_settings or ("", 0)
     while True:
         method, *arguments = read_request()
         try:

@@ -90,7 +90,8 @@ def test_early_snapshots_are_staggered(tmp_path):
     assert node.peek(local.GetChain)
 
 
-def test_early_snapshot_does_not_delay_a_regular_one(tmp_path):
+def test_early_snapshot_does_not_delay_a_regular_one(tmp_path, monkeypatch):
+    monkeypatch.setattr(snapshot_replay_limit, "has_default_value", lambda *_: True)
     node = start_node(tmp_path, snapshot_log_bytes=30_000)
     commit_puts(node, MIN_ENTRIES)
     assert node.complete_snapshot().is_early
@@ -98,8 +99,9 @@ def test_early_snapshot_does_not_delay_a_regular_one(tmp_path):
     assert not node.complete_snapshot().is_early
 
 
-def test_raised_snapshot_log_bytes_disables_early_snapshots(tmp_path):
-    node = start_node(tmp_path, snapshot_log_bytes=128 << 20)
+@pytest.mark.parametrize("log_bytes", [(32 << 20) + 1, 128 << 20])
+def test_changed_snapshot_log_bytes_disables_early_snapshots(tmp_path, log_bytes):
+    node = start_node(tmp_path, snapshot_log_bytes=log_bytes)
     commit_puts(node, 3 * MIN_ENTRIES)
     node.advance(60_000)
     assert not node.peek(local.GetChain)

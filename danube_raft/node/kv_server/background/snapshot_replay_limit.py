@@ -12,12 +12,13 @@ Replaying that much takes under a second, or about as long as loading the state.
 - a client's download of a snapshot, because further snapshots would delete its file.
 - a shortage of disk space, because a snapshot that takes the node's reserve would stop writes.
 
-A `snapshot_log_bytes` above the default requests fewer snapshots, so it disables early snapshots.
+Whoever changes `snapshot_log_bytes` chooses the schedule, so only its default has early snapshots.
 """
 
 from __future__ import annotations
 
 from danube_raft.config import NEVER, Config
+from danube_raft.config.volume import has_default_value
 from danube_raft.kv.machine import WORK_PER_ENTRY, Machine
 
 MIN_WORK = 10_000 * (WORK_PER_ENTRY + 1)
@@ -31,14 +32,12 @@ MAX_PAUSE_MS = 600_000
 DOWNLOAD_IDLE_MS = 60_000
 """A download counts as abandoned after this time without a request."""
 
-_DEFAULTS = Config()
-
 
 class ReplayLimit:
     """The conditions for the next early snapshot of one node."""
 
     def __init__(self, config: Config) -> None:
-        self._is_enabled = config.snapshot_log_bytes <= _DEFAULTS.snapshot_log_bytes
+        self._is_enabled = has_default_value(config, "snapshot_log_bytes")
         self.work_threshold = NEVER
         """The `Machine.applied_work` at which an early snapshot is needed."""
         self._pause_ends_at = 0
