@@ -33,6 +33,7 @@ from danube_raft.config import Config
 from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.supervisor.backup_worker import BackupWorker, PythonReplaced
 from danube_raft.node.supervisor.view import NodeView
+from danube_raft.node.system.clocks import Instant
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.storage.snapshot_store import locate_snapshot
@@ -107,6 +108,8 @@ class BackupScheduler:
 
     def _update_status(self, **changes: Unpack[BackupStatus]) -> None:
         self._view.backup = self._view.backup | changes
+        if "backup_at_ms" in changes:
+            self._view.backup_dated_at = Instant.now()
 
     def _run(self) -> None:
         delay_s = POLL_INTERVAL_S

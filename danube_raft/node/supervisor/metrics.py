@@ -176,7 +176,7 @@ class NodeCollector(Collector):
 
     def _backup_report(self) -> dict[str, object]:
         """The backup status, and the metrics derived from it."""
-        status = self._view.backup
+        status = self._view.backup_status()
         if not status:
             return {}
         last_backup_time_s = status["backup_at_ms"] / 1_000 or read_process_stat(self._supervisor_pid).started_at_s

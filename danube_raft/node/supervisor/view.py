@@ -133,6 +133,8 @@ class NodeView:
         self._digest_failed_at: Instant | None = None
         self.backup: BackupStatus = {}
         """Backup statistics; empty if scheduled backups are disabled."""
+        self.backup_dated_at = Instant.now()
+        """When `backup_at_ms` was determined. It is not updated while `backup_dir` cannot be listed."""
         self.log_relay: OutputRelay | None = None
         """Receives the log lines of all processes. If None, they write to the supervisor's standard error."""
         self.wait_reason: Callable[[], str] = str
@@ -197,10 +199,17 @@ class NodeView:
             "etcd_unready_remedy": self.etcd_unready_reason.remedy,
             **self.key_delivery_status(),
             **self._job_failures(),
-            **self.backup,
+            **self.backup_status(),
             **self._etcd_status(),
             **self.dropped_log_lines(),
         }
+
+    def backup_status(self) -> BackupStatus:
+        """The backup statistics, with the time of the latest backup by the wall clock as it is set now."""
+        status = self.backup.copy()
+        if status.get("backup_at_ms"):
+            status["backup_at_ms"] += self.backup_dated_at.measure_clock_step_ms()
+        return status
 
     def _job_failures(self) -> JobFailures:
         failures: JobFailures = {}

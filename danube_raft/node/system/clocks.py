@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from typing import NamedTuple
 
+# CLOCK_BOOTTIME counts the time while the machine is suspended. Not every system has it.
 _CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
@@ -37,7 +38,11 @@ class Instant(NamedTuple):
 
     def to_unix_ms(self) -> int:
         """Return the time of the event by the wall clock as it is set now."""
+        return self.wall_ms + self.measure_clock_step_ms()
+
+    def measure_clock_step_ms(self) -> int:
+        """Return how far the wall clock has been set forward since the event; negative if it was set back."""
         now = Instant.now()
         clock_step_ms = (now.wall_ms - self.wall_ms) - (now.monotonic_ms - self.monotonic_ms)
         # Whole seconds keep the result constant, although the two clocks are not read at the same moment.
-        return self.wall_ms + round(clock_step_ms, -3)
+        return round(clock_step_ms, -3)

@@ -39,7 +39,6 @@ BACKLOG_WAIT_MS = 10
 """After a pause, ZeroMQ's threads deliver what has queued up within this time."""
 MAX_BACKLOG_DRAIN_MS = 50
 """Maximum time to receive after a pause. A leader's timers must not wait longer: it has heartbeats to send."""
-# CLOCK_BOOTTIME counts the time while the machine is suspended. Not every system has it.
 
 
 class Endpoint(Protocol):

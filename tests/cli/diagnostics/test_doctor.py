@@ -622,3 +622,12 @@ def test_tolerated_failures_follow_the_leaders_count(healthy_survey, spare_voter
     healthy_survey.nodes[0].status |= {"spare_voters": spare_voters, "healthy_voter_ids": healthy_ids}
     (finding,) = availability.check_quorum(healthy_survey)
     assert expected_text in f"{finding.text} -> {finding.advice}"
+
+
+@pytest.mark.parametrize("backup_error", ["", "Connection refused"])
+def test_backup_from_before_the_clock_was_set_back_is_not_reported_as_new(healthy_survey, backup_error):
+    diagnostics = healthy_survey.nodes[0].diagnostics
+    diagnostics |= {"backup_ms": 1_000, "backup_at_ms": 9_000_000, "backup_bytes": 9, "wall_ms": 6_000}
+    diagnostics["backup_error"] = backup_error
+    (finding,) = checks.check_backups(healthy_survey)
+    assert "before its clock was set back" in finding.text

@@ -244,3 +244,18 @@ def test_ages_in_diagnostics_do_not_change_when_the_clock_is_set(monitored, monk
         for name in ("restart_at_ms", "snapshots_failed_at_ms", "digests_failed_at_ms"):
             age_ms = -view.diagnostics()[name] + wall_clock_ms()
             assert -1_000 < age_ms < monotonic_ms() - started_at + 1_000
+
+
+@pytest.mark.parametrize("step_s", [-2 * 365 * 86_400, -600, 0, 86_400])
+def test_backup_age_does_not_change_when_the_clock_is_set(monitored, monkeypatch, step_s):
+    view = monitored.view
+    started_at = monotonic_ms()
+    view.backup = {"backup_ms": 1_000, "backup_at_ms": wall_clock_ms() - 3_600_000, "backups_failed": 0}
+    real_time_ns = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: real_time_ns() + step_s * 10**9)
+    monkeypatch.setattr(time, "time", lambda: time.time_ns() / 10**9)
+
+    diagnostics_age_ms = -view.diagnostics()["backup_at_ms"] + wall_clock_ms()
+    metric_age_ms = 1_000 * monitored.samples()["backup_age_seconds"]
+    for age_ms in (diagnostics_age_ms, metric_age_ms):
+        assert 3_599_000 <= age_ms <= 3_601_000 + monotonic_ms() - started_at
