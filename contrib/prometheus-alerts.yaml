@@ -117,7 +117,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota"
-          description: Delete unused keys and compact the history, or raise the quota with `danube-raft quota set`.
+          description: >-
+            Delete unused keys and compact the history, revoke unused leases, or raise the quota with
+            `danube-raft quota set`.
 
       - alert: DanubeRaftHistoryCutShort
         expr: max by (namespace, job) (danube_raft_history_cut_short) == 1
@@ -133,7 +135,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} rejects writes because its store fills the memory of a node"
-          description: Delete keys, or give the node more memory. `danube-raft doctor` names the node.
+          description: >-
+            Delete keys, revoke unused leases, or give the node more memory. `danube-raft doctor` names the node.
 
       - alert: DanubeRaftMemoryNearlyFull
         expr: max by (namespace, job) (danube_raft_state_bytes / danube_raft_memory_capacity_bytes) > 0.8
@@ -141,7 +144,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The store of {{ $labels.job }} is at {{ $value | humanizePercentage }} of what fits in memory"
-          description: Delete unused keys, or give the nodes more memory.
+          description: Delete unused keys, revoke unused leases, or give the nodes more memory.
 
       - alert: DanubeRaftDiskStalled
         # The histogram counts only completed fsyncs, and the faults cover only a pending fsync.

@@ -138,7 +138,9 @@ def _value_bytes(value: Any) -> int:
 
 
 _MESSAGES_BY_CODE = {
-    errors.NoSpace.code: "the store is full: delete keys and compact the history, or run `danube-raft quota set`",
+    errors.NoSpace.code: (
+        "the store is full: delete keys and compact the history, revoke unused leases, or run `danube-raft quota set`"
+    ),
     errors.RequestTooLarge.code: READ_LIMIT_MESSAGE,
     errors.PermissionDenied.code: ("the write was denied because the user's permissions changed before it was applied"),
     errors.Timeout.code: (

@@ -169,7 +169,7 @@ FAULTS: Final = (
         "full",
         Ability.GROW,
         "the store is full and rejects writes that increase its size",
-        "delete keys and compact the history, or raise the quota with `danube-raft quota set`",
+        "delete keys and compact the history, revoke unused leases, or raise the quota with `danube-raft quota set`",
         error=NoSpace,
     ),
 )

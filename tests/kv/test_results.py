@@ -37,6 +37,7 @@ def _exhaust_counter(store, _):
 
 REJECTIONS = [
     (_fill_store, ("put", "/a", b""), NoSpace, None, "the store is full: delete keys"),
+    (_fill_store, ("put", "/a", b""), NoSpace, None, "revoke unused leases"),
     (_compact, ("compact", 1), Compacted, 2, "already compacted to revision 2"),
     (_compact, ("compact", 3), FutureRevision, 2, "the store is at revision 2"),
     (_exhaust_counter, ("allocate_id", "c", 4), InvalidArgument, 3, "the counter has 3 IDs left"),

@@ -198,7 +198,7 @@ class Housekeeping(Service):
         if self._memory_warning_limiter.should_log(now):
             log.warning(
                 "compacting the history regardless of its retention, because the store uses %d MiB of the %d MiB that "
-                "fit in memory: delete keys, or give the nodes more memory",
+                "fit in memory: delete keys, revoke unused leases, or give the nodes more memory",
                 machine.memory_bytes // MIB, capacity_bytes // MIB,
             )  # fmt: skip
         # Each step drops at most the older half of the events.
