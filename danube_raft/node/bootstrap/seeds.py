@@ -218,7 +218,7 @@ class Seeds:
         )
 
     def _describe_duplicate_addresses(self) -> list[str]:
-        """Seeds that lead to the same node, and nodes that advertise the same address."""
+        """Seeds that lead to the same node, and nodes that advertise the same Raft address."""
         addresses_by_node: dict[int, list[str]] = {}
         for seed in self._seeds:
             if seed.is_self:
@@ -232,13 +232,12 @@ class Seeds:
             if len(addresses) > 1
         ]
 
-        node_ids_by_address: dict[tuple[str, str], list[str]] = {}
+        node_ids_by_address: dict[str, list[str]] = {}
         for member in self.members():
-            for setting, address in (("raft_advertise", member.raft_addr), ("client_advertise", member.client_addr)):
-                node_ids_by_address.setdefault((setting, normalize_address(address)), []).append(str(member.node_id))
+            node_ids_by_address.setdefault(normalize_address(member.raft_addr), []).append(str(member.node_id))
         reasons += [
-            f"nodes {_join_with_and(node_ids)} all advertise {address}: waiting for each to have its own {setting}"
-            for (setting, address), node_ids in node_ids_by_address.items()
+            f"nodes {_join_with_and(node_ids)} all advertise {address}: waiting for each to have its own raft_advertise"
+            for address, node_ids in node_ids_by_address.items()
             if address and len(node_ids) > 1
         ]
         return reasons

@@ -212,19 +212,12 @@ def test_duplicate_raft_address_blocks_bootstrap():
     await_single_cluster(world)
 
 
-def test_duplicate_client_address_blocks_bootstrap():
-    """A setting copied from host to host must be caught before the cluster is created with these addresses."""
+def test_nodes_that_share_a_client_address_bootstrap():
     world = BootstrapWorld(8)
-    host_1, host_2, host_3 = world.hosts
-    host_2.config = replace(host_2.config, client_advertise=host_1.config.client_address)
     for host in world.hosts:
+        host.config = replace(host.config, client_advertise="balancer:7750")
         host.start()
-    world.run_for(BOOTSTRAP_TIMEOUT_MS)
-    assert not world.completed_clusters
-    assert (
-        f"all advertise {host_1.config.client_address}: waiting for each to have its own client_advertise"
-        in host_3.waiting
-    )
+    await_single_cluster(world)
 
 
 # ---------------------------------------------------------------- restarts, crashes

@@ -19,7 +19,7 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 
-from danube_raft.config import NEVER, are_member_addresses, is_address, is_same_address, normalize_addresses
+from danube_raft.config import NEVER, are_member_addresses, is_address, is_same_address
 from danube_raft.config.peer_urls import find_reservation
 from danube_raft.errors import DanubeRaftError, MembersChanging, NoLeader, Rejected
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
@@ -86,13 +86,11 @@ class JoiningNode:
         return was_round_within_time_limit
 
     def replaced_members(self, core: Core) -> list[Member]:
-        """Return the members that it replaces: its own earlier IDs, and members with one of its addresses."""
-        own_addresses = normalize_addresses((self.member.raft_addr, self.member.client_addr)) - {""}
+        """Return the members that it replaces: its own earlier IDs, and the member with its Raft address."""
         return [
             member
             for member in core.configuration.members
-            if member.node_id in self.replaced_node_ids
-            or own_addresses & normalize_addresses((member.raft_addr, member.client_addr))
+            if member.node_id in self.replaced_node_ids or is_same_address(member.raft_addr, self.member.raft_addr)
         ]
 
 
@@ -223,7 +221,7 @@ class MemberChanges(Collaborator):
                         node,
                         f"node {replaced_member.node_id} still responds at {replaced_member.raft_addr}: "
                         "two nodes share an address or run on copies of one data directory; stop one of them, "
-                        "or correct raft_advertise and client_advertise",
+                        "or correct raft_advertise",
                     )
             elif node.join.feature_level < required_level:
                 self._record_blocked_reason(
