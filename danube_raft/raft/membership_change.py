@@ -40,7 +40,8 @@ def start(state: RaftState, leader_state: LeaderState, target: Configuration, wa
         return CHANGE_IN_PROGRESS
 
     current = membership.configuration
-    if (target.members, target.etcd_members) == (current.members, current.etcd_members):
+    has_same_members = (target.members, target.etcd_members) == (current.members, current.etcd_members)
+    if has_same_members and target.history == current.history:
         return None
     if not target.voters:
         return NO_VOTERS

@@ -35,6 +35,7 @@ from danube_raft.config.peer_urls import MemberUrls, configured_etcd_member, fin
 from danube_raft.kv import limits
 from danube_raft.node.boot import pack_bootstrap_configuration, requested_bootstrap_record
 from danube_raft.node.bootstrap.seeds import Seeds
+from danube_raft.node.client_addresses import find_by_client_address
 from danube_raft.node.handler import PEERS, FromPeer, Handler, SendFailed, ToPeer
 from danube_raft.storage.data_dir import MAX_BOOTSTRAP_RECORD_BYTES, NODE_ID_LIMIT, DataDir
 from danube_raft.wire import peer
@@ -422,6 +423,7 @@ class Bootstrap(Handler):
             connection_option = "--data-dir DIR, on a member's host and with that member's data directory"
         reason = (
             f"cluster {info.cluster_id} is already running at {info.raft_addr}, and this node is not a member. "
+            f"{self._describe_possible_predecessor(info)}"
             f"To add it: danube-raft members add {self._own_member.raft_addr} {connection_option}"
         )
         if self._own_etcd_member.peer_urls:
@@ -429,6 +431,18 @@ class Bootstrap(Handler):
             urls = ",".join(self._own_etcd_member.peer_urls)
             reason += f", or etcdctl member add {name} --peer-urls {urls}"
         return reason
+
+    def _describe_possible_predecessor(self, info: peer.NodeInfo) -> str:
+        """Name the only member with this node's client address, which is a copied setting or a host to replace."""
+        members = unpack_configuration(info.configuration).members
+        sharing_members = find_by_client_address(members, self._own_member.client_addr)
+        if len(sharing_members) != 1:
+            return ""
+        address = sharing_members[0].raft_addr
+        return (
+            f"It has the same client_advertise as {address}: correct that setting if it was copied by mistake, "
+            f"or pass `--replace {address}` if this node is to replace that member. "
+        )
 
     def _describe_pending_member(self, member: Member, now: int) -> str:
         seed = self._seeds.find_by_node_id(member.node_id)

@@ -37,6 +37,7 @@ from danube_raft.config.peer_urls import (
 from danube_raft.errors import ConfigInvalid, RaftStateLost, RemovedFromCluster
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.boot import reply_to_prepare_init
+from danube_raft.node.client_addresses import find_by_client_address
 from danube_raft.node.condition import OTHER_CLUSTER, REPLACED_CLUSTER
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.membership import etcd_members
@@ -259,7 +260,16 @@ class Discovery(Collaborator):
             if core.role == "leader" or own_member is not None:
                 self._state.send(node_id, self._join_message)
             else:
-                self._queries.send(self._nodes.routes.choose(address), node_id, self._join_message)
+                self._queries.send(self._nodes.routes.choose(address), node_id, self._non_member_join(core))
+
+    def _non_member_join(self, core: Core) -> peer.Join:
+        """Hide a shared client address from leaders up to 0.9.0, which would remove the members that have it."""
+        join = self._join_message
+        members = (*self._nodes.configuration.members, *self._latest_configuration(core).members)
+        sharing_members = find_by_client_address(members, join.client_addr)
+        if all(is_same_address(member.raft_addr, join.raft_addr) for member in sharing_members):
+            return join
+        return join._replace(client_addr="", shared_client_addr=join.client_addr)
 
     def _should_publish(self, configuration: Configuration, own_member: Member) -> bool:
         """Whether this node's name or URLs differ from its row. A node with a full disk would never see the change."""

@@ -3,8 +3,11 @@
 - A node joins automatically by sending Join until it is a member. The leader first lets it catch up outside the
   configuration, then makes a single change that adds it and removes the member it replaces. Several nodes may catch up
   concurrently; their changes are serialized.
-- A joining node replaces the member that had its address or one of its earlier IDs. That member must be silent: two
-  nodes with one address, or with copies of one data directory, are a mistake that only an operator can resolve.
+- Invariant: a member is removed only by an operator's request, or by a node that has its Raft address or its data
+  directory. A client address identifies no member, because members may share one.
+- The replaced member must be silent. A node with its Raft address catches up only if that address leads to the node.
+- A node that claims the ID of a running member runs on a copy (`id_claims.py`). The leader records that node as
+  removed, so that no later leader admits it while the member restarts.
 - With a cluster key, an admin must add each new node, because every former member still has that key. Only the node at
   a member's address may replace that member automatically. A reservation (`etcd_members.py`) counts as such an add.
 - A node whose version does not support the cluster's feature level never becomes a member. It exits at the first entry
@@ -22,8 +25,10 @@ from contextlib import suppress
 from danube_raft.config import NEVER, are_member_addresses, is_address, is_same_address
 from danube_raft.config.peer_urls import find_reservation
 from danube_raft.errors import DanubeRaftError, MembersChanging, NoLeader, Rejected
+from danube_raft.node.client_addresses import find_by_client_address
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.membership import etcd_members
+from danube_raft.node.consensus.membership.id_claims import IdClaims
 from danube_raft.node.consensus.peers.address_queries import AddressQueries
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.peers.peer_boots import PeerBoots
@@ -105,6 +110,7 @@ class MemberChanges(Collaborator):
         self._nodes = nodes
         self._queries = queries
         self._boots = boots
+        self._id_claims = IdClaims(nodes, state.config.election_min_ms)
         self.invited_addresses: dict[int, str] = {}
         """The nodes that an admin has added since this process started: the Raft address by node ID."""
         self.joining_nodes: dict[int, JoiningNode] = {}
@@ -125,6 +131,9 @@ class MemberChanges(Collaborator):
             return False
 
         self._state.housekeeping_due_at = now
+        join = join._replace(client_addr=join.client_addr or join.shared_client_addr)
+        if not is_member and not self._has_cluster_key:
+            self._id_claims.on_join(core.configuration, header.sender, join, now)
         if not is_member or self._admit_member_join(core, incoming, join, now):
             self.on_join(core, header.sender, join, now)
         return True
@@ -156,6 +165,9 @@ class MemberChanges(Collaborator):
             return  # the node could not connect to this leader
         if was_removed(sender, core.configuration):
             return  # a removed ID never rejoins; the node will learn of its removal
+        if original := self._id_claims.find_original(sender):
+            self._reject_copy(core, member, original, now)
+            return
         if not self._has_consent(core, sender, join):
             return
         replaced_node_ids = join.replaces
@@ -179,6 +191,13 @@ class MemberChanges(Collaborator):
         node.last_join_at = now
         node.join = join
         self._catch_up_check_at = min(self._catch_up_check_at, now + CATCH_UP_CHECK_INTERVAL_MS)
+
+    def _reject_copy(self, core: Core, copy: Member, original: Member, now: int) -> None:
+        """Record the removal of a joining node, which makes it exit. The members stay the same."""
+        reason = f"it runs on a copy of the data directory of {original.raft_addr}"
+        removal = MemberChangeRecord(0, "removed", copy.node_id, copy.raft_addr, reason)
+        with suppress(MembersChanging, NoLeader):  # the node will retry
+            self.start_change(core, core.configuration.members, [removal], force=True, now=now)
 
     def _has_consent(self, core: Core, node_id: int, join: peer.Join) -> bool:
         """Whether an admin has added the node, it has a member's address, or it needs no consent."""
@@ -211,7 +230,8 @@ class MemberChanges(Collaborator):
         for node_id, node in list(self.joining_nodes.items()):
             is_member = core.membership.has_member(node_id)
             is_cancelled = now - node.last_join_at > JOIN_TIMEOUT_MS or not self._has_consent(core, node_id, node.join)
-            if core.role != "leader" or is_member or is_cancelled:
+            is_copy = self._id_claims.find_original(node_id) is not None
+            if core.role != "leader" or is_member or is_cancelled or is_copy:
                 del self.joining_nodes[node_id]
                 if not is_member:
                     core.set_joining(node_id, now, is_joining=False)
@@ -279,6 +299,19 @@ class MemberChanges(Collaborator):
             return
         except Rejected as error:
             self._record_blocked_reason(node, error.message)
+        else:
+            if not replaced_members:
+                self._warn_of_silent_predecessor(new_member, members, now)
+
+    def _warn_of_silent_predecessor(self, new_member: Member, members: tuple[Member, ...], now: int) -> None:
+        """A silent member with the new member's client address may be a host that the operator means to replace."""
+        for member in find_by_client_address(members, new_member.client_addr):
+            if self._nodes.is_silent(member.node_id, now):
+                log.warning(
+                    "%s has the client address of %s, which does not respond and remains a member. "
+                    "If that host is gone, run: danube-raft members remove %d",
+                    new_member.raft_addr, member.raft_addr, member.node_id,
+                )  # fmt: skip
 
     def _record_blocked_reason(self, node: JoiningNode, reason: str) -> None:
         if reason != node.blocked_reason:

@@ -28,6 +28,7 @@ from danube_raft.errors import (
     Rejected,
 )
 from danube_raft.node.boot import pack_bootstrap_configuration
+from danube_raft.node.client_addresses import find_by_client_address
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.membership.etcd_member_requests import (
     WAITING_FOR_CATCH_UP_MESSAGE,
@@ -136,9 +137,22 @@ class MemberRequests(Collaborator):
             return self._transfer_leadership(core, op.node, now)
         return self._change_member(core, op.action, op.node, force=op.force, now=now)
 
-    def _find_member(self, core: Core, node: str) -> Member | None:
+    def _find_member(self, core: Core, node: str, successor: Member | None = None) -> Member | None:
+        """Return the member with this node ID, Raft address or client address. Raises InvalidArgument if ambiguous.
+
+        `successor` is the member that replaces `node`, whose client address it may have taken over.
+        """
         members = [member for member in core.configuration.members if member.kind != LEAVING]
-        return next((member for member in members if _has_id_or_address(member, node)), None)
+        if named_member := next((member for member in members if _has_id_or_raft_address(member, node)), None):
+            return named_member
+
+        candidates = [member for member in find_by_client_address(members, node) if member != successor]
+        if len(candidates) > 1:
+            names = ", ".join(f"{member.raft_addr} (node {member.node_id})" for member in candidates)
+            raise InvalidArgument(
+                f"{node} is the client address of several members: {names}. Specify a Raft address or a node ID"
+            )
+        return next(iter(candidates), None)
 
     def _change_member(
         self, core: Core, action: str, node: str, *, force: bool, now: int, reason: str = "by an operator"
@@ -210,7 +224,7 @@ class MemberRequests(Collaborator):
     def _invite_node(self, core: Core, address: str, *, as_learner: bool, now: int) -> MemberChangeProgress:
         """Invite the node at `address`, and report its progress."""
         joining_nodes = self._member_changes.joining_nodes.values()
-        node = next((candidate for candidate in joining_nodes if _has_id_or_address(candidate.member, address)), None)
+        node = next((each for each in joining_nodes if _has_id_or_raft_address(each.member, address)), None)
         if node is not None:
             node_id = node.member.node_id
             lag_entries = core.log.last_index - core.leadership.match_indexes.get(node_id, 0)
@@ -250,7 +264,7 @@ class MemberRequests(Collaborator):
 
     def _check_replacement(self, core: Core, new_member: Member | None, member_to_replace: str) -> None:
         """Reject a replacement that would only add or only remove a member, unless its other half is complete."""
-        old_member = self._find_member(core, member_to_replace)
+        old_member = self._find_member(core, member_to_replace, new_member)
         if old_member is None:
             removal = _find_removal(core, member_to_replace)
             # The history has no client addresses, so it cannot confirm a request that names the old member by one.
@@ -294,7 +308,7 @@ class MemberRequests(Collaborator):
         if core.membership.is_changing:
             return build_progress(member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE)
 
-        old_member = self._find_member(core, op.replace)
+        old_member = self._find_member(core, op.replace, member)
         if old_member == member:
             if progress := self._await_replacement_in_place(core, member, op.replace, now):
                 return progress
@@ -306,7 +320,7 @@ class MemberRequests(Collaborator):
             return self._change_member(core, "promote", op.node, force=op.force, now=now)
         if old_member is not None:
             reason = f"{REPLACED_BY}{member.node_id}"
-            return self._change_member(core, "remove", op.replace, force=op.force, now=now, reason=reason)
+            return self._change_member(core, "remove", str(old_member.node_id), force=op.force, now=now, reason=reason)
         return build_progress(member.node_id, member.raft_addr, "") | {"kind": member.kind}
 
     def _validate_new_node(self, address: str, result: QueryResult) -> peer.NodeInfo:
@@ -382,6 +396,6 @@ def _may_be_successor(core: Core, new_member: Member, old_member: Member) -> boo
     return False
 
 
-def _has_id_or_address(member: Member, text: str) -> bool:
-    names = (member.raft_addr, member.client_addr, str(member.node_id))
+def _has_id_or_raft_address(member: Member, text: str) -> bool:
+    names = (member.raft_addr, str(member.node_id))
     return text != "" and normalize_address(text) in normalize_addresses(names)

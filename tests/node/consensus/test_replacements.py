@@ -1,0 +1,168 @@
+"""Whose place a joining node takes.
+
+Invariant: a member is removed only by an operator's request, or by a node that has its Raft address or its data
+directory. A restart of a member, however long after a failed change, never removes it.
+"""
+
+import random
+from dataclasses import replace
+from itertools import pairwise
+
+import pytest
+
+from danube_raft.errors import InvalidArgument
+from danube_raft.node.consensus.peers.known_nodes import was_removed
+from danube_raft.node.handler import PeerQuery
+from danube_raft.wire import peer
+from danube_raft.wire.entry import VOTER
+from tests.support.stepped import etcd_member_cluster
+from tests.support.stepped.etcd_member_cluster import EtcdMemberCluster, HostNode, host_config
+from tests.support.stepped.stepped_consensus import MEMBERS, SteppedConsensus
+
+DOWNTIME_MS = 6_000
+BALANCER = "balancer:7750"
+
+
+@pytest.fixture
+def client_addresses(monkeypatch):
+    """By host: the client address that a node which starts there advertises instead of its own."""
+    addresses = {}
+
+    def configure(host, **settings):
+        config = host_config(host, **settings)
+        return replace(config, client_advertise=addresses.get(host, config.client_advertise))
+
+    monkeypatch.setattr(etcd_member_cluster, "host_config", configure)
+    return addresses
+
+
+def check_removals(cluster):
+    """Check that every removed member has a successor at its Raft address, as no operator has requested a removal."""
+    for old, new in pairwise(cluster.configurations[index] for index in sorted(cluster.configurations)):
+        assert {member.raft_addr for member in old.members} <= {member.raft_addr for member in new.members}
+
+
+def interrupt(cluster, node_id):
+    cluster.down.add(node_id)
+    cluster.advance(DOWNTIME_MS)
+    cluster.down.remove(node_id)
+    cluster.advance(3_000)
+
+
+def join(cluster, host):
+    node_id = cluster.start(host).node_id
+    cluster.until(lambda: node_id in cluster.configuration.voters and not cluster.configuration.outgoing)
+    return node_id
+
+
+def request(cluster, *arguments):
+    code, _, response, *_ = cluster.call(cluster.await_leader(), "change_members", *arguments)
+    cluster.advance(500)
+    return code, response
+
+
+def test_node_with_copied_client_address_removes_no_member(client_addresses):
+    cluster = EtcdMemberCluster()
+    client_addresses[4] = "host3:7750"
+    node_id = cluster.start(4).node_id
+    cluster.advance(DOWNTIME_MS)
+    interrupt(cluster, 3)
+    check_removals(cluster)
+    assert cluster.configuration.member(node_id).client_addr == "host3:7750"
+    assert [change.action for change in cluster.configuration.history] == ["added"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_random_joins_and_restarts_keep_one_member_per_host(client_addresses, seed):
+    rng = random.Random(seed)
+    choices = (BALANCER, BALANCER, "host1:7750", "host2:2380")
+    client_addresses.update({host: rng.choice(choices) for host in range(1, 6)})
+    cluster = EtcdMemberCluster()
+    for _ in range(5):
+        if rng.random() < 0.6:
+            join(cluster, rng.randint(1, 5))
+        else:
+            interrupt(cluster, rng.choice(cluster.configuration.voters))
+        check_removals(cluster)
+        assert set(cluster.configuration.voters) == {node.node_id for node in cluster.node_by_host.values()}
+
+
+def test_ambiguous_client_address_is_rejected(client_addresses):
+    client_addresses.update({2: BALANCER, 3: BALANCER})
+    cluster = EtcdMemberCluster()
+    code, message = request(cluster, "remove", BALANCER)
+    assert code == InvalidArgument.code
+    assert "host2:2380 (node 2), host3:2380 (node 3)" in str(message)
+
+
+@pytest.mark.parametrize("old_name", ["host3:2380", "host3:7750", "3"])
+def test_host_is_replaced_under_new_raft_address(client_addresses, old_name, caplog):
+    cluster = EtcdMemberCluster()
+    cluster.down.add(3)
+    cluster.advance(DOWNTIME_MS)
+    client_addresses[4] = "host3:7750"
+    node_id = join(cluster, 4)
+    assert "danube-raft members remove 3" in caplog.text
+    for _ in range(3):
+        code, response = request(cluster, "add", "host4:2380", False, old_name)
+        assert code == 0, response
+    assert response["done"]
+    assert set(cluster.configuration.voters) == {1, 2, node_id}
+
+
+def test_join_hides_shared_client_address_from_older_leaders(client_addresses, monkeypatch):
+    cluster = EtcdMemberCluster()
+    client_addresses[4] = "host3:7750"
+    joins, route = [], HostNode._route
+
+    def record(node, sender, edge, message):
+        if isinstance(message, PeerQuery) and isinstance(message.message, peer.Join):
+            joins.append(message.message)
+        route(node, sender, edge, message)
+
+    monkeypatch.setattr(HostNode, "_route", record)
+    join(cluster, 4)
+    assert {each.client_addr for each in joins} == {""}
+
+
+# ---------------------------------------------------------------- earlier IDs
+
+CLAIM = peer.Join(VOTER, MEMBERS[3].raft_addr, MEMBERS[3].client_addr, (1,))
+
+
+def run_claim(node, duration_ms, responder_ids):
+    """Let node 4 claim the ID of node 1 at the leader, while these nodes respond. Returns the member IDs."""
+    for _ in range(duration_ms // 100):
+        node.receive_from_peer(4, CLAIM)
+        for sender in responder_ids:
+            last_index = node.handler.report(node.now)["last_index"]
+            node.receive_from_peer(sender, peer.AppendReply(True, last_index, 0, 0, True))
+        node.advance(100)
+    return {row["node_id"] for row in node.handler.report(node.now)["members"]}
+
+
+def test_node_replaces_its_earlier_id_at_another_address():
+    node = SteppedConsensus()
+    node.win_election()
+    run_claim(node, 100, (1, 3))
+    assert run_claim(node, DOWNTIME_MS, (3, 4)) == {2, 3, 4}
+
+
+def test_copy_is_rejected_before_the_original_restarts():
+    node = SteppedConsensus()
+    node.win_election()
+    run_claim(node, DOWNTIME_MS, (1, 3, 4))
+    assert run_claim(node, DOWNTIME_MS, (3, 4)) == {1, 2, 3}
+    assert was_removed(4, node.handler._state.core.membership.committed.configuration), "later leaders must know"
+
+
+def test_copy_of_the_leader_is_rejected_by_the_next_leader():
+    node = SteppedConsensus()
+    node.follow(1)
+    for _ in range(DOWNTIME_MS // 100):
+        node.receive_from_peer(1, peer.AppendEntries(1, 1, 1, 0, ()))
+        node.receive_from_peer(4, CLAIM)
+        node.advance(100)
+    node.win_election()
+    assert run_claim(node, DOWNTIME_MS, (3, 4)) == {1, 2, 3}
