@@ -71,7 +71,10 @@ def timeout_option(default: str) -> Any:
 
 
 EndpointsOption = Annotated[
-    str | None, option_without_env("HOST:PORT,...", f"Client addresses of the nodes. [default: {DEFAULT_ENDPOINTS}]")
+    list[str] | None,
+    option_without_env(
+        "HOST:PORT,...", f"Client addresses of the nodes. Can be repeated. [default: {DEFAULT_ENDPOINTS}]"
+    ),
 ]
 DataDirOption = Annotated[
     str | None,
@@ -90,6 +93,17 @@ KeyFileOption = Annotated[
 ]
 OutputOption = Annotated[str | None, option_without_env("simple|table|json", "Output format.", "--output", "-o")]
 TimeoutOption = Annotated[str | None, timeout_option(DEFAULT_TIMEOUT)]
+
+
+def merge_endpoints(occurrences: Sequence[str] | None) -> str | None:
+    """Join the values of a repeated option into one comma-separated list. Returns None if the option is absent."""
+    if not occurrences:
+        return None
+    if len(occurrences) == 1 or any(text.startswith("unix:") for text in occurrences):
+        # A Unix socket cannot be part of a list.
+        return occurrences[-1]
+    addresses = (address.strip() for text in occurrences for address in text.split(","))
+    return ",".join(dict.fromkeys(filter(None, addresses)))
 
 
 def parse_text_argument(argument: str) -> str:
@@ -212,6 +226,9 @@ SETTING_FLAGS = {
 """The node settings that have a dedicated flag, each with its metavar (None for a boolean flag) and its help.
 
 The help repeats the defaults of `Config`, which is too slow to import for `--help`. A test compares them."""
+OVERRIDABLE_LISTS = ("raft_listen", "etcd_listen", "etcd_advertise")
+"""Settings that take a list, but whose last flag wins, as in etcd. Merged lists could open a port that a wrapper script
+means to replace."""
 
 ConfigOption = Annotated[
     list[str] | None, option_without_env("FILE", "YAML configuration file of the node, or of a Danube broker.")
@@ -330,6 +347,8 @@ def with_settings(
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(command)
         def run(ctx: typer.Context, **options: Any) -> None:
+            if "endpoints" in option_names:
+                options["endpoints"] = merge_endpoints(options["endpoints"])
             root_context = ctx.find_root()
             root_context.obj = root_context.obj.override({name: options.pop(name) for name in option_names})
             if ctx.invoked_subcommand is None:
@@ -378,7 +397,7 @@ def _setting_annotation(name: str) -> Any:
     annotation: Any
     if metavar is None:
         annotation = bool
-    elif "," in metavar:
+    elif "," in metavar or name in OVERRIDABLE_LISTS:
         annotation = list[str]
     else:
         annotation = str

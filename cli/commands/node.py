@@ -27,6 +27,7 @@ from danube_raft.errors import (
 
 from ..exit_codes import FAILED, NO_CONNECTION, SUCCESS
 from ..options import (
+    OVERRIDABLE_LISTS,
     SETTING_FLAGS,
     ConfigOption,
     SetOption,
@@ -225,6 +226,11 @@ def _load_node_config(options: Mapping[str, Any]) -> Config:
     flags = {name: value for name, value in options.items() if value not in (None, False, [])}
     if "seed_nodes" in flags:
         flags["seed_nodes"] = ",".join(flags["seed_nodes"])
+    for name in sorted(flags.keys() & OVERRIDABLE_LISTS):
+        if len(set(flags[name])) > 1:
+            flag = f"--{name.replace('_', '-')}"
+            warn(f"{flag} was given more than once; only the last value is used. Separate addresses with commas")
+        flags[name] = flags[name][-1]
 
     # As in release 0.1.0, the last file wins, because a container image may pass its own file before the user's.
     config_files = flags.pop("config", None) or [os.environ.get("DANUBE_RAFT_CONFIG") or None]

@@ -51,7 +51,8 @@ def save(
         list[str] | None, option_without_env("KEY", "Encrypt to this age public key. Repeatable.", "--recipient")
     ] = None,
     recipients_file: Annotated[
-        Path | None, option_without_env("FILE", "Encrypt to the age public keys in this file.", "--recipients-file")
+        list[Path] | None,
+        option_without_env("FILE", "Encrypt to the age public keys in this file. Repeatable.", "--recipients-file"),
     ] = None,
 ) -> None:
     """Save a snapshot of the running cluster to a file.
@@ -77,8 +78,8 @@ def save(
 
     wait_ms = parse_duration_ms("--wait", wait)
     recipients = [parse_recipient(text, "--recipient") for text in recipient or ()]
-    if recipients_file:
-        recipients += read_recipients(recipients_file)
+    for path in recipients_file or ():
+        recipients += read_recipients(path)
 
     stdout_redirect = contextlib.redirect_stdout(sys.stderr) if is_stdout(Path(file)) else contextlib.nullcontext()
     is_stale = consistency is CopyConsistency.STALE

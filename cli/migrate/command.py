@@ -14,7 +14,15 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 import typer
 
 from ..exit_codes import FAILED
-from ..options import Settings, duration_option, option_without_env, parse_duration_ms, read_stdin, with_settings
+from ..options import (
+    Settings,
+    duration_option,
+    merge_endpoints,
+    option_without_env,
+    parse_duration_ms,
+    read_stdin,
+    with_settings,
+)
 from ..output import Format, column_headers, escape_controls, fail, format_key, show, warn_if_incomplete
 from ..progress import ProgressBar
 from ..snapshot_source import IdentityOption, staged_input
@@ -44,7 +52,7 @@ def import_(
         ),
     ] = None,
     from_etcd: Annotated[
-        str | None,
+        list[str] | None,
         option_without_env(
             "HOST:PORT,...",
             "Import from this running etcd instead of a file, including its leases, users and roles.",
@@ -78,12 +86,13 @@ def import_(
 
     from . import dump_format
 
-    if from_etcd is not None:
+    etcd_addresses = merge_endpoints(from_etcd)
+    if etcd_addresses is not None:
         if file is not None or lease_ttl is not None:
             raise typer.BadParameter(
                 "--from-etcd takes no file and no --lease-ttl, because it copies keys and leases from etcd"
             )
-        _import_from_etcd(settings, from_etcd, follow)
+        _import_from_etcd(settings, etcd_addresses, follow)
     if file is None or follow:
         raise typer.BadParameter(
             "--follow requires --from-etcd" if follow else "specify a file or --from-etcd HOST:PORT"
