@@ -127,11 +127,13 @@ def _select_endpoints(store: MetadataStore, endpoints: str, target: TargetNodes)
     from danube_raft.client.core.endpoints import Endpoints
     from danube_raft.errors import DanubeRaftError, NoLeader
 
+    from ..client_addresses import clear_shared_addresses
     from ..commands.node import query_statuses
 
     addresses = Endpoints.parse(endpoints).addresses
     if target is not TargetNodes.ALL:
-        member_addresses = filter(None, (member["client_addr"] for member in store.members()))
+        members = clear_shared_addresses(store.members())
+        member_addresses = filter(None, (member["client_addr"] for member in members))
         addresses = tuple(dict.fromkeys([*addresses, *member_addresses]))
 
     *_, statuses = query_statuses(store, addresses)

@@ -77,6 +77,9 @@ def node_processes(store: MetadataStore) -> list[psutil.Process] | None:
     *_, statuses = query_statuses(store, addresses)
     if any("error" in status for status in statuses):
         return None
+    if len({status.get("node_id") for status in statuses}) < len(statuses):
+        # An address that members share has led to the same node twice.
+        return None
 
     try:
         processes = [

@@ -24,6 +24,7 @@ from danube_raft.net import is_unix_endpoint
 from danube_raft.wire.credentials import MAX_KEYS_PER_FILE, UserKey, encode_key_file
 from danube_raft.wire.status import MemberStatus
 
+from ..client_addresses import clear_shared_addresses
 from ..diagnostics.cluster_keys import ROLL_OUT_ADVICE, describe_keys
 from ..diagnostics.survey import map_concurrently
 from ..options import Settings
@@ -51,7 +52,7 @@ def fetch_current_keys(
         members: list[MemberStatus] = []
         # The refresh needs no leader.
         with suppress(DanubeRaftError):
-            members = store.members()
+            members = clear_shared_addresses(store.members())
         if len(members) == 1:
             return node_keys
         results = map_concurrently(lambda member: _fetch_port_keys(settings, store, member, merged_keys), members)

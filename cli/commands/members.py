@@ -231,9 +231,7 @@ def _show_members(store: MetadataStore, settings: Settings) -> None:
         warn("the leader did not respond, so this member list comes from another node and may be stale")
 
     versions = _query_versions(rows, settings)
-    members_json = [
-        {**row, "version": versions.get(row["client_addr"]) or versions.get(row["node_id"])} for row in rows
-    ]
+    members_json = [{**row, "version": versions.get(row["node_id"])} for row in rows]
 
     display_rows = [{**row, "version": row["version"] or UNKNOWN_VERSION} for row in members_json]
     cells = [[_format_cell(row.get(name)) for name in _COLUMNS] for row in display_rows]
@@ -246,18 +244,18 @@ def _survey_members(store: MetadataStore, settings: Settings) -> list[MemberStat
     from ..diagnostics.survey import Surveyor
 
     survey = Surveyor(store, settings.endpoints, diagnostics=False).collect()
-    return [node.member for node in survey.nodes if node.member]
+    return list(survey.members)
 
 
-def _query_versions(member_rows: list[MemberStatus], settings: Settings) -> dict[str | int, str | None]:
-    """Return the version of each responding member, by its client address, or by its node ID if a peer relayed it."""
+def _query_versions(member_rows: list[MemberStatus], settings: Settings) -> dict[int, str | None]:
+    """Return the version of each responding member, by node ID."""
     rows = [row for row in member_rows if row.get("reachable") is not False]
-    versions: dict[str | int, str | None] = {}
+    versions: dict[int, str | None] = {}
     with replace(settings, timeout_ms=min(settings.timeout_ms, VERSION_TIMEOUT_MS)).store() as store:
-        if addresses := [row["client_addr"] for row in rows if row["client_addr"]]:
+        if addresses := list({row["client_addr"] for row in rows} - {""}):
             *_, statuses = query_statuses(store, addresses)
-            versions = {status["endpoint"]: status.get("version") for status in statuses if "error" not in status}
-        for node_id in [row["node_id"] for row in rows if row["client_addr"] not in versions]:
+            versions = {status["node_id"]: status.get("version") for status in statuses if "error" not in status}
+        for node_id in [row["node_id"] for row in rows if row["node_id"] not in versions]:
             with suppress(DanubeRaftError):
                 if version := store.member_report(node_id, "status").get("version"):
                     versions[node_id] = version

@@ -2,8 +2,8 @@
 
 The nodes are queried concurrently, so dead nodes cost one timeout. A survey needs no leader and writes nothing.
 Every address of an endpoint's name is queried, because the name of a service stands for several nodes.
-A member that has no client address, or that this host cannot reach, is queried through a responding node, which relays
-the request over its peer link.
+A member that has no client address of its own, or that this host cannot reach, is queried through a responding node,
+which relays the request over its peer link.
 Any field may be missing, because nodes return fewer fields to non-admin users and 0.1.0 nodes report fewer fields.
 """
 
@@ -24,6 +24,7 @@ from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.port_diagnosis import PortState, diagnose_client_port
 from danube_raft.client.sync.store import MetadataStore
+from danube_raft.config import normalize_address, normalize_addresses
 from danube_raft.config.thresholds import FSYNC_STALL_MS
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout, Unauthenticated
 from danube_raft.net import UNIX_PREFIX, expand_endpoint, is_unix_endpoint, resolve
@@ -33,6 +34,7 @@ from danube_raft.wire.address import split_host_port
 from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.status import MemberStatus, NodeDiagnostics, NodeStatus
 
+from ..client_addresses import clear_shared_addresses, find_shared_addresses
 from .legacy_texts import add_missing_codes, is_out_of_memory_rejection
 
 T = TypeVar("T")
@@ -61,7 +63,7 @@ class SurveyedNode:
     endpoint: str
     """Where the queries for this node are sent."""
     member: MemberStatus = field(default_factory=lambda: cast("MemberStatus", {}))
-    """The node's row in the result of `members`; empty for a bare endpoint."""
+    """The node's row in the result of `members`, without a shared client address; empty for a bare endpoint."""
     status: NodeStatus = field(default_factory=NodeStatus)
     """The node's status response; empty if it did not respond."""
     diagnostics: NodeDiagnostics = field(default_factory=NodeDiagnostics)
@@ -77,7 +79,7 @@ class SurveyedNode:
     completes_handshakes: bool = False
     """For a node that did not respond at its client port: whether the small messages of a handshake pass."""
     relayed_node_id: int = 0
-    """The node's ID if another node relays the queries; otherwise 0."""
+    """The node's ID if the queries name it, because `endpoint` may lead to another node; otherwise 0."""
     client_port_state: str = ""
     """For an unresponsive node: CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE or DNS_LOOKUP_FAILED."""
     is_at_connection_limit: bool = False
@@ -98,7 +100,7 @@ class SurveyedNode:
 
     @property
     def name(self) -> str:
-        """The node's client address, or its Raft address if it has none."""
+        """The node's client address, or its Raft address if it has no client address of its own."""
         return str(self.member.get("client_addr") or self.member.get("raft_addr") or self.endpoint)
 
     def fetch_report(self, store: MetadataStore, report: str) -> Any:
@@ -139,6 +141,8 @@ class Survey:
     """The names of each two followers that cannot exchange a status report."""
     rejecting_endpoints: Sequence[SurveyedNode] = ()
     """The endpoints that are not the address of a member, and do not accept this client's access key."""
+    members: Sequence[MemberStatus] = ()
+    """The members as the cluster lists them, including shared client addresses."""
 
     @property
     def responding_nodes(self) -> list[SurveyedNode]:
@@ -255,7 +259,7 @@ def _attach_member(
             error=f"the address is served by node {node.status['node_id']} instead of member {row['node_id']}",
             is_replaced_by_empty_node=node.is_empty,
         )
-    # The result is a copy, because several members may advertise one address.
+    # The result is a copy, because one member's response may also be the failure of the query for another.
     return replace(node, member=row)
 
 
@@ -293,9 +297,11 @@ class Surveyor:
         nodes_by_endpoint = self._query_endpoints([*endpoints, *(row["client_addr"] for row in self._members)])
         cluster_id = _choose_cluster_id(list(nodes_by_endpoint.values()))
         _mark_nodes_of_other_clusters(nodes_by_endpoint.values(), cluster_id)
-        self._members = self._find_members(Survey(list(nodes_by_endpoint.values())))
+        listed_members = self._find_members(Survey(list(nodes_by_endpoint.values())))
+        self._members = clear_shared_addresses(listed_members)
         if not self._members:
             return Survey(list(nodes_by_endpoint.values()))
+        self._pin_nodes_at_shared_addresses(nodes_by_endpoint.values(), listed_members)
 
         nodes_by_id = {node.status["node_id"]: node for node in nodes_by_endpoint.values() if node.status}
         addresses = [row["client_addr"] for row in self._members if row["node_id"] not in nodes_by_id]
@@ -323,6 +329,7 @@ class Surveyor:
         other_nodes = [node for node in nodes_by_endpoint.values() if node.endpoint not in member_endpoints]
         survey = Survey(nodes + [node for node in other_nodes if node.other_cluster_status])
         survey.rejecting_endpoints = [node for node in other_nodes if node.has_rejected_key]
+        survey.members = sorted(listed_members, key=lambda row: row["client_addr"] or row["raft_addr"])
         survey.failed_links = self._find_failed_links(survey)
         if self._wants_diagnostics and survey.leader is not None and not survey.failed_links:
             self._recount_voters(survey.leader, survey.voters)
@@ -330,6 +337,19 @@ class Surveyor:
             with suppress(DanubeRaftError):
                 survey.history = self._store.member_history()
         return survey
+
+    def _pin_nodes_at_shared_addresses(self, nodes: Iterable[SurveyedNode], members: Sequence[MemberStatus]) -> None:
+        """Query these nodes by ID from now on, because the next request to a load balancer may reach another node."""
+        addresses = find_shared_addresses(members)
+        shared_endpoints = normalize_addresses(chain(addresses, *map_concurrently(expand_endpoint, addresses)))
+        member_ids = {row["node_id"] for row in members}
+        for node in nodes:
+            if node.status.get("node_id") in member_ids and normalize_address(node.endpoint) in shared_endpoints:
+                node.relayed_node_id = node.status["node_id"]
+                # Only a status names its sender.
+                node.diagnostics = {}
+                node.clock_offset_ms = None
+                self._fetch_diagnostics(node)
 
     def _recount_voters(self, leader: SurveyedNode, voters: list[SurveyedNode]) -> None:
         """Wait briefly until the leader counts all voters that appear healthy, as after a start or an election."""
@@ -402,7 +422,8 @@ class Surveyor:
         """Update what the leader reports about the known members."""
         with suppress(DanubeRaftError):
             leader = survey.leader
-            rows = (leader and self._store.status(leader.endpoint).get("members")) or self._store.members()
+            status = self._store.status(leader.endpoint) if leader and not leader.relayed_node_id else NodeStatus()
+            rows = status.get("members") or self._store.members()
             reachable_by_id = {row["node_id"]: row["reachable"] for row in rows}
             self._members = [row | {"reachable": reachable_by_id.get(row["node_id"])} for row in self._members]
 
@@ -474,7 +495,10 @@ class Surveyor:
             node.is_waiting_for_disk = error.details == WAITING_FOR_DISK
             node.has_rejected_key = isinstance(error, Unauthenticated)
             return error
+        self._fetch_diagnostics(node)
+        return None
 
+    def _fetch_diagnostics(self, node: SurveyedNode) -> None:
         # Only admins receive the counters. 0.1.0 nodes report no version and do not support diagnostics.
         if self._wants_diagnostics and "counters" in node.status and "version" in node.status:
             started_at = time.monotonic()
@@ -483,4 +507,3 @@ class Surveyor:
                 node.round_trip_ms = 1_000 * (time.monotonic() - started_at)
                 midpoint_ms = 1_000 * time.time() - node.round_trip_ms / 2
                 node.clock_offset_ms = node.diagnostics["wall_ms"] - midpoint_ms
-        return None

@@ -106,3 +106,16 @@ def test_refresh_never_deletes_a_key_that_a_member_has(refresh, seed):
     else:
         assert result.code == 0
         assert step.startswith(member_steps[0]) if UNAVAILABLE in visible_steps else step == member_steps[0]
+
+
+def test_member_behind_a_shared_address_is_checked_by_its_id(refresh, monkeypatch):
+    list_members = MetadataStore.members
+
+    def share_first_address(store):
+        rows = list_members(store)
+        return [row | {"client_addr": rows[0]["client_addr"]} for row in rows]
+
+    monkeypatch.setattr(MetadataStore, "members", share_first_address)
+    result, step = refresh("on", ["o", UNAVAILABLE])
+    assert (result.code, step) == (2, "on")
+    assert "member0" in result.err

@@ -30,9 +30,13 @@ def test_members_lists_the_version_of_each_node_or_unknown(run_fake, node, monke
     status = {"node_id": 3, "role": "leader", "version": "7.8.9"}
     with FakeNode() as old_node:
         addresses = (node.endpoint, old_node.endpoint, "127.0.0.1:1")
-        rows = [{**MEMBER, "client_addr": each, "reachable": each != "127.0.0.1:1"} for each in addresses]
+        rows = [
+            {**MEMBER, "node_id": node_id, "client_addr": each, "reachable": each != "127.0.0.1:1"}
+            for node_id, each in enumerate(addresses, 3)
+        ]
         monkeypatch.setattr(node, "_members", lambda: (rows, True))
         monkeypatch.setattr(node, "_status", lambda: (status,))
+        monkeypatch.setattr(old_node, "_status", lambda: ({"node_id": 4, "role": "follower"},))
         assert [row["version"] for row in run_fake("members", "-o", "json").json] == ["7.8.9", None, None]
         header, *member_lines = run_fake("members").out.splitlines()
         assert header.split()[-1] == "VERSION"
