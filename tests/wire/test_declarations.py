@@ -91,6 +91,7 @@ def test_state_changed_by_each_write_operation_survives_snapshot(name):
         attribute
         for attribute, value in vars(driver.machine).items()
         if not attribute.startswith("_")
+        and attribute != "applied_work"  # local to each node
         and isinstance(value, int | str | bytes | tuple | list | set | dict | None)
         and getattr(restored, attribute) != value
     ]

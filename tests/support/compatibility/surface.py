@@ -354,6 +354,7 @@ def _metrics():
         processes=processes[:3],
         etcd=processes[3:],
         backup=backup,
+        backup_status=lambda: backup,
         has_etcd_port=True,
         report=lambda _: {"full": True},
         condition=Condition.from_status({"full": True}),
