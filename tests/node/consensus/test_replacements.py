@@ -10,9 +10,12 @@ from itertools import pairwise
 
 import pytest
 
-from danube_raft.errors import InvalidArgument
+from danube_raft.errors import InvalidArgument, RemovedFromCluster
+from danube_raft.node.consensus.membership.discovery import _find_last_change
+from danube_raft.node.consensus.membership.member_requests import _find_removal
 from danube_raft.node.consensus.peers.known_nodes import was_removed
 from danube_raft.node.handler import PeerQuery
+from danube_raft.raft.membership import ConfigurationEntry
 from danube_raft.wire import peer
 from danube_raft.wire.entry import VOTER
 from tests.support.stepped import etcd_member_cluster
@@ -131,10 +134,10 @@ def test_join_hides_shared_client_address_from_older_leaders(client_addresses, m
 CLAIM = peer.Join(VOTER, MEMBERS[3].raft_addr, MEMBERS[3].client_addr, (1,))
 
 
-def run_claim(node, duration_ms, responder_ids):
+def run_claim(node, duration_ms, responder_ids, claim=CLAIM):
     """Let node 4 claim the ID of node 1 at the leader, while these nodes respond. Returns the member IDs."""
     for _ in range(duration_ms // 100):
-        node.receive_from_peer(4, CLAIM)
+        node.receive_from_peer(4, claim)
         for sender in responder_ids:
             last_index = node.handler.report(node.now)["last_index"]
             node.receive_from_peer(sender, peer.AppendReply(True, last_index, 0, 0, True))
@@ -166,3 +169,31 @@ def test_copy_of_the_leader_is_rejected_by_the_next_leader():
         node.advance(100)
     node.win_election()
     assert run_claim(node, DOWNTIME_MS, (3, 4)) == {1, 2, 3}
+
+
+def reject_copy(raft_address):
+    """Return the leader that has rejected node 4, a copy of node 1 at this address, and its committed configuration."""
+    leader = SteppedConsensus()
+    leader.win_election()
+    run_claim(leader, DOWNTIME_MS, (1, 3, 4), CLAIM._replace(raft_addr=raft_address))
+    return leader, leader.handler._state.core.membership.committed.configuration
+
+
+@pytest.mark.parametrize("host", [3, 4])
+def test_rejected_copy_exits_and_names_the_original(host):
+    """At a member's address too, where RaftStateLost would make it take another ID and repeat its claim."""
+    _, configuration = reject_copy(MEMBERS[host - 1].raft_addr)
+    copy = SteppedConsensus(host, replaces=(1,))
+    discovery = copy.handler._discovery
+    discovery._identity = discovery._identity._replace(node_id=4)
+    discovery._nodes.remote_configuration = ConfigurationEntry(9, configuration)
+    with pytest.raises(RemovedFromCluster, match=f"a copy of the data directory of {MEMBERS[0].raft_addr}"):
+        copy.advance(3_000)
+
+
+def test_rejected_copy_is_no_removal_of_the_member_at_its_address():
+    address = MEMBERS[2].raft_addr
+    leader, configuration = reject_copy(address)
+    assert was_removed(4, configuration)
+    assert _find_removal(leader.handler._state.core, address) is None
+    assert _find_last_change(configuration, address) is None

@@ -41,6 +41,7 @@ from danube_raft.node.client_addresses import find_by_client_address
 from danube_raft.node.condition import OTHER_CLUSTER, REPLACED_CLUSTER
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.membership import etcd_members
+from danube_raft.node.consensus.membership.id_claims import is_copy_rejection
 from danube_raft.node.consensus.membership.member_changes import MemberChanges
 from danube_raft.node.consensus.peers.address_queries import AddressQueries
 from danube_raft.node.consensus.peers.copy_check import CopyCheck
@@ -94,7 +95,8 @@ def _has_joined_by_reservation(bootstrap_record: BootstrapRecord, node_id: int) 
 
 
 def _find_last_change(configuration: Configuration, address: str) -> MemberChangeRecord | None:
-    return next((each for each in reversed(configuration.history) if is_same_address(each.raft_addr, address)), None)
+    changes = [change for change in configuration.history if not is_copy_rejection(change)]
+    return next((each for each in reversed(changes) if is_same_address(each.raft_addr, address)), None)
 
 
 def _is_related(cluster_id: int, configuration: Configuration, address: str, info: peer.NodeInfo) -> bool:
@@ -485,6 +487,14 @@ class Discovery(Collaborator):
         _, committed_configuration = core.membership.committed
         if committed_configuration.member(node_id) is None and not was_removed(node_id, newest_configuration):
             return  # it is not a member yet
+
+        # A copy must not take another ID, under which it would repeat its claim.
+        for change in filter(is_copy_rejection, newest_configuration.history):
+            if change.node_id == node_id:
+                raise RemovedFromCluster(
+                    f"{self._config.raft_address} (node {node_id}) cannot join cluster {self._identity.cluster_id}: "
+                    f"{change.reason}. {REJOIN_HINT}"
+                )
 
         for member in newest_configuration.members:
             if is_same_address(member.raft_addr, self._address):

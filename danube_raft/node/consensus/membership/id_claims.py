@@ -16,13 +16,20 @@ from dataclasses import dataclass
 from danube_raft.config import is_same_address
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes
 from danube_raft.wire import peer
-from danube_raft.wire.entry import Configuration, Member
+from danube_raft.wire.entry import Configuration, Member, MemberChangeRecord
 
 MAX_CLAIMS = 64
 MAX_COUNTED_GAP_MS = 500
 """The most that the time between two Joins adds to an overlap."""
 PROOF_ELECTION_TIMEOUTS = 4
 """An overlap of this many of the shortest election timeouts proves that the node is a copy."""
+COPY_OF = "it runs on a copy of the data directory of "
+"""Starts the reason of a copy's removal. It is stored in the history and read back: never reword it."""
+
+
+def is_copy_rejection(change: MemberChangeRecord) -> bool:
+    """Whether this record rejects a copy. A copy was never a member, and its address may belong to one."""
+    return change.reason.startswith(COPY_OF)
 
 
 @dataclass(slots=True)

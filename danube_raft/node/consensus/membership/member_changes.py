@@ -28,7 +28,7 @@ from danube_raft.errors import DanubeRaftError, MembersChanging, NoLeader, Rejec
 from danube_raft.node.client_addresses import find_by_client_address
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.membership import etcd_members
-from danube_raft.node.consensus.membership.id_claims import IdClaims
+from danube_raft.node.consensus.membership.id_claims import COPY_OF, IdClaims
 from danube_raft.node.consensus.peers.address_queries import AddressQueries
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.peers.peer_boots import PeerBoots
@@ -194,7 +194,7 @@ class MemberChanges(Collaborator):
 
     def _reject_copy(self, core: Core, copy: Member, original: Member, now: int) -> None:
         """Record the removal of a joining node, which makes it exit. The members stay the same."""
-        reason = f"it runs on a copy of the data directory of {original.raft_addr}"
+        reason = f"{COPY_OF}{original.raft_addr}"
         removal = MemberChangeRecord(0, "removed", copy.node_id, copy.raft_addr, reason)
         with suppress(MembersChanging, NoLeader):  # the node will retry
             self.start_change(core, core.configuration.members, [removal], force=True, now=now)

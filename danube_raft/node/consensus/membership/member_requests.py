@@ -37,6 +37,7 @@ from danube_raft.node.consensus.membership.etcd_member_requests import (
     build_progress,
     check_leader_is_connectable,
 )
+from danube_raft.node.consensus.membership.id_claims import is_copy_rejection
 from danube_raft.node.consensus.membership.member_changes import (
     LEADER_LEAVING_MESSAGE,
     LEADER_NOT_READY_MESSAGE,
@@ -374,7 +375,7 @@ def _find_removal(core: Core, node: str) -> MemberChangeRecord | None:
     """Return the latest recorded removal of a member with this Raft address or node ID."""
     for change in reversed(core.configuration.history):
         names = (normalize_address(change.raft_addr), str(change.node_id))
-        if change.action == "removed" and normalize_address(node) in names:
+        if change.action == "removed" and normalize_address(node) in names and not is_copy_rejection(change):
             return change
     return None
 
