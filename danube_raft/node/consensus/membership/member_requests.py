@@ -254,7 +254,17 @@ class MemberRequests(Collaborator):
             )
             invitation = peer.Invite(self._state.identity.cluster_id, configuration, LEARNER if as_learner else VOTER)
             self._queries.send(address, new_node_info.node_id, invitation)
-        return build_progress(new_node_info.node_id, address, WAITING_FOR_JOIN_MESSAGE)
+        return build_progress(new_node_info.node_id, address, self._describe_join_wait(core, new_node_info, now))
+
+    def _describe_join_wait(self, core: Core, new_node: peer.NodeInfo, now: int) -> str:
+        """Say that an invited node has yet to join, or that it cannot because it advertises a running member."""
+        for member in core.configuration.members:
+            if is_same_address(member.raft_addr, new_node.raft_addr) and self._nodes.is_reachable(member.node_id, now):
+                return (
+                    f"it advertises {new_node.raft_addr}, the address of the running member {member.node_id}: "
+                    "set raft_advertise to the new node's own address, and restart it"
+                )
+        return WAITING_FOR_JOIN_MESSAGE
 
     def _handle_unresponsive_address(self, core: Core, address: str) -> MemberChangeProgress:
         """The reply for a silent address. An invited node is silent while it starts its processes, and then joins."""
@@ -335,7 +345,7 @@ class MemberRequests(Collaborator):
         if info.cluster_id not in (0, self._state.identity.cluster_id):
             raise MemberExists(
                 f"{address} (node {info.node_id}) belongs to another cluster ({info.cluster_id}): "
-                "move its data directory away, restart it, then add it"
+                "move its data directory away, restart it with this cluster's addresses in seed_nodes, then add it"
             )
         return info
 
