@@ -119,6 +119,18 @@ def _diagnose_member_that_only_peers_reach(node: SurveyedNode) -> Finding:
     return Finding(PROBLEM, f"{node.name} is not responding: {cause}", advice)
 
 
+def _advise_on_empty_node(node: SurveyedNode, survey: Survey) -> str:
+    """Advise on an empty node at a member's address. A leader that reaches it replaces the member automatically."""
+    if not survey.leader_name:
+        return _VOLUME_ADVICE
+    raft_address = node.member["raft_addr"]
+    return (
+        f"it replaces the member when it has caught up. If its log shows no progress, check that no firewall blocks "
+        f"its Raft port {raft_address}, and its raft_listen and raft_advertise. If it should have data, "
+        f"{_VOLUME_ADVICE}"
+    )
+
+
 def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
     if node.member.get("node_id") in find_log_conflicts(survey):
         return Finding(PROBLEM, f"{node.name} is not responding", "leave it stopped until you have chosen a history")
@@ -138,7 +150,8 @@ def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
 
     is_reachable_by_leader = node.member.get("reachable")
     if node.is_replaced_by_empty_node and not is_reachable_by_leader:
-        return Finding(PROBLEM, f"{node.name} is not serving: {node.error}, and that node is empty", _VOLUME_ADVICE)
+        text = f"{node.name} is not serving: {node.error}, and that node is empty"
+        return Finding(PROBLEM, text, _advise_on_empty_node(node, survey))
     if not node.client_port_state:
         advice = _ADVERTISE_ADVICE if is_reachable_by_leader else ""
         if node.has_rejected_key and node.member:

@@ -210,6 +210,8 @@ def _check_cluster_key(config: Config, _problems: Problems) -> None:
                 credentials.read_file(config.cluster_key_file, credentials.ClusterKey)
             except ValueError:  # The path cannot be encoded.
                 raise ConfigInvalid(f"cluster_key_file = {config.cluster_key_file!r}: no such file") from None
+            except ConfigInvalid as error:
+                raise ConfigInvalid(f"cluster_key_file: {error.message}") from None
 
 
 def _check_peer_certificates(config: Config, problems: Problems) -> None:

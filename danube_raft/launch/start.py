@@ -35,6 +35,7 @@ from typing import Any
 
 from danube_raft import errors
 from danube_raft.config import Config, split_listen_address, unknown_variable_warnings
+from danube_raft.config.address_warnings import list_address_warnings
 from danube_raft.config.addresses import is_loopback, is_on_this_host
 from danube_raft.config.etcd_urls import LISTEN_SETTINGS, make_socket_paths_absolute
 from danube_raft.config.native_ports import has_other_seeds
@@ -240,6 +241,11 @@ def ensure_cluster(
     if identity.cluster_id:
         return True
     check_can_start_empty(config)
+    if not has_other_seeds(config) and not is_on_this_host(config.raft_address):
+        log.info(
+            "bootstrapping a new cluster, because seed_nodes lists no other node. To join a running cluster instead, "
+            "stop this node, move its data directory away, and set seed_nodes"
+        )
 
     if config.seed_nodes:
         bootstrap_handler = Bootstrap(config, data_dir, secrets.randbelow, wall_clock_ms, member_urls)
@@ -375,6 +381,8 @@ def _log_start(config: Config, data_dir: DataDir) -> None:
     logs.configure(config, "supervisor", 0 if identity is None else identity.node_id)
     log.info("danube-raft %s, Python %s", __version__, describe_interpreter())
     _log_open_ports(config)
+    for warning in list_address_warnings(config):
+        log.warning("%s", warning)
 
 
 def serve(

@@ -72,6 +72,8 @@ class KnownNodes(Collaborator):
         self._reported_entries: dict[str, ConfigurationEntry] = {}
         """By address: the last configuration in the log of the node that responded there, while it is uncommitted."""
         self._uncommitted_members: list[Member] = []
+        self.remote_leader_id = 0
+        """The leader that the last query reply has named; 0 if it has named none."""
 
         self._changed_addresses: dict[int, str] = {}
         """The new addresses of members that respond from an address other than the one in the configuration."""
@@ -116,6 +118,7 @@ class KnownNodes(Collaborator):
             if not is_member_address:
                 return
 
+        self.remote_leader_id = info.leader_id
         if info.configuration_index > self.remote_configuration.entry_index:
             committed_configuration = unpack_configuration(info.configuration)
             self.remote_configuration = ConfigurationEntry(info.configuration_index, committed_configuration)
@@ -369,6 +372,18 @@ class KnownNodes(Collaborator):
         ]
         return " and ".join(silent_member_names)
 
+    def describe_unheard_leader(self) -> str:
+        """Explain that the members respond to this node's queries, but that their leader sends it nothing."""
+        config = self._config
+        reason = (
+            f"the cluster's leader, {self.describe_node(self.remote_leader_id)}, has not reached this node. Check that "
+            f"raft_advertise ({config.raft_address}) leads to this host, that raft_listen ({config.raft_listen}) "
+            "accepts connections from other hosts, and that no firewall blocks that port"
+        )
+        if any(is_same_address(member.raft_addr, config.raft_address) for member in self.configuration.members):
+            return reason
+        return f"{reason}. If this node has yet to be added, run `danube-raft members add {config.raft_address}`"
+
     def describe_data_loss(self) -> str:
         """A sentence that names the members at whose address an empty node responds; empty if there is none."""
         addresses = [
@@ -437,16 +452,25 @@ class LeaderlessLogger(Collaborator):
     def run_housekeeping(self, core: Core, now: int) -> None:
         if core.leader_id:
             self._next_warning_at = NEVER
+            self._nodes.remote_leader_id = 0
         elif self._next_warning_at == NEVER:
             self._next_warning_at = now + FIRST_LOG_DELAY_MS
         elif now >= self._next_warning_at:
             self._next_warning_at = now + LOG_INTERVAL_MS
-            silent_members = self._nodes.describe_silent_members(now)
-            data_loss = self._nodes.describe_data_loss()
-            if silent_members:
-                reason = f"waiting for {silent_members} to respond"
-            elif core.passive:
-                reason = "this node cannot write its log"
-            else:
-                reason = "an election is in progress"
-            log.info("no leader: %s", f"{reason}. {data_loss}" if data_loss else reason)
+            log.info("no leader: %s", self._describe_cause(core, now))
+            # The next line needs a new reply, because the leader may be lost in the meantime.
+            self._nodes.remote_leader_id = 0
+
+    def _describe_cause(self, core: Core, now: int) -> str:
+        leader_id = self._nodes.remote_leader_id
+        if leader_id and self._nodes.is_silent(leader_id, now):
+            return self._nodes.describe_unheard_leader()
+
+        if silent_members := self._nodes.describe_silent_members(now):
+            reason = f"waiting for {silent_members} to respond"
+        elif core.passive:
+            reason = "this node cannot write its log"
+        else:
+            reason = "an election is in progress"
+        data_loss = self._nodes.describe_data_loss()
+        return f"{reason}. {data_loss}" if data_loss else reason
