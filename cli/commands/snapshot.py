@@ -52,7 +52,7 @@ def save(
     ] = None,
     recipients_file: Annotated[
         list[Path] | None,
-        option_without_env("FILE", "Encrypt to the age public keys in this file. Repeatable.", "--recipients-file"),
+        option_without_env("FILE", "Encrypt to the age public keys in this file.", "--recipients-file"),
     ] = None,
 ) -> None:
     """Save a snapshot of the running cluster to a file.
@@ -78,8 +78,11 @@ def save(
 
     wait_ms = parse_duration_ms("--wait", wait)
     recipients = [parse_recipient(text, "--recipient") for text in recipient or ()]
-    for path in recipients_file or ():
-        recipients += read_recipients(path)
+    if recipients_file:
+        # Merged files would let a key that a wrapper script means to replace decrypt the backup.
+        if len(set(recipients_file)) > 1:
+            warn("--recipients-file was given more than once; only the last value is used. Put all keys in one file")
+        recipients += read_recipients(recipients_file[-1])
 
     stdout_redirect = contextlib.redirect_stdout(sys.stderr) if is_stdout(Path(file)) else contextlib.nullcontext()
     is_stale = consistency is CopyConsistency.STALE

@@ -40,16 +40,21 @@ def test_repeated_from_etcd_is_merged(run_fake, monkeypatch):
     assert calls == ["127.0.0.1:1,127.0.0.1:2"]
 
 
-def test_backup_is_encrypted_to_every_recipients_file(run_live, tmp_path):
+def test_last_recipients_file_wins_with_a_warning(run_live, tmp_path):
     pyrage = pytest.importorskip("pyrage")
     identities = [pyrage.x25519.Identity.generate() for _ in range(2)]
     options = []
     for number, identity in enumerate(identities):
         (tmp_path / str(number)).write_text(str(identity.to_public()))
         options += ["--recipients-file", str(tmp_path / str(number))]
-    assert run_live("snapshot", "save", str(tmp_path / "backup.age"), *options).code == 0
-    for identity in identities:
-        assert pyrage.decrypt((tmp_path / "backup.age").read_bytes(), [identity])
+    result = run_live("snapshot", "save", str(tmp_path / "backup.age"), *options)
+    assert result.code == 0
+    assert "--recipients-file was given more than once" in result.err
+
+    backup = (tmp_path / "backup.age").read_bytes()
+    assert pyrage.decrypt(backup, identities[1:])
+    with pytest.raises(pyrage.DecryptError):
+        pyrage.decrypt(backup, identities[:1])
 
 
 def test_last_listen_flag_wins_with_a_warning(run, started_configs):
