@@ -53,8 +53,8 @@ from .options import (
     KeyFileOption,
     OutputOption,
     TimeoutOption,
-    merge_endpoints,
     require_subcommand,
+    select_last_value,
 )
 from .output import configure_stdout_encoding, escape_controls
 from .restore.command import restore
@@ -143,7 +143,7 @@ def root(
         output or _read_env_variable("DANUBE_RAFT_OUTPUT"),
         timeout or _read_env_variable("DANUBE_RAFT_TIMEOUT"),
         key_file,
-    ).override({"endpoints": merge_endpoints(endpoints) or None, "data_dir": data_dir})
+    ).override({"endpoints": select_last_value("--endpoints", endpoints) or None, "data_dir": data_dir})
     if data_dir is not None and ctx.invoked_subcommand == "cluster":
         raise typer.BadParameter("`cluster` does not use --data-dir")
     require_subcommand(ctx)

@@ -22,7 +22,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from inspect import Parameter, signature
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypeVar
 
 import typer
 
@@ -34,6 +34,8 @@ from .output import Format, warn
 if TYPE_CHECKING:
     from danube_raft.client.aio.store import AsyncMetadataStore
     from danube_raft.client.sync.store import MetadataStore
+
+T = TypeVar("T")
 
 CLIENT_PORT = 7750
 """The default client port of a node, which the first node of `cluster start` also uses."""
@@ -72,9 +74,7 @@ def timeout_option(default: str) -> Any:
 
 EndpointsOption = Annotated[
     list[str] | None,
-    option_without_env(
-        "HOST:PORT,...", f"Client addresses of the nodes. Can be repeated. [default: {DEFAULT_ENDPOINTS}]"
-    ),
+    option_without_env("HOST:PORT,...", f"Client addresses of the nodes. [default: {DEFAULT_ENDPOINTS}]"),
 ]
 DataDirOption = Annotated[
     str | None,
@@ -95,15 +95,19 @@ OutputOption = Annotated[str | None, option_without_env("simple|table|json", "Ou
 TimeoutOption = Annotated[str | None, timeout_option(DEFAULT_TIMEOUT)]
 
 
-def merge_endpoints(occurrences: Sequence[str] | None) -> str | None:
-    """Join the values of a repeated option into one comma-separated list. Returns None if the option is absent."""
-    if not occurrences:
+def select_last_value(
+    flag: str, values: Sequence[T] | None, advice: str = "Separate addresses with commas"
+) -> T | None:
+    """Return the last value of an option, or None if it is absent. Warns if that overrides a different value.
+
+    The values are not merged, because a wrapper script may pass a default that its caller overrides. A merged list
+    could write to the wrong cluster, open a port, or let the wrong key decrypt a backup.
+    """
+    if not values:
         return None
-    if len(occurrences) == 1 or any(text.startswith("unix:") for text in occurrences):
-        # A Unix socket cannot be part of a list.
-        return occurrences[-1]
-    addresses = (address.strip() for text in occurrences for address in text.split(","))
-    return ",".join(dict.fromkeys(filter(None, addresses)))
+    if len(set(values)) > 1:
+        warn(f"{flag} was given more than once; only the last value is used. {advice}")
+    return values[-1]
 
 
 def parse_text_argument(argument: str) -> str:
@@ -227,8 +231,7 @@ SETTING_FLAGS = {
 
 The help repeats the defaults of `Config`, which is too slow to import for `--help`. A test compares them."""
 OVERRIDABLE_LISTS = ("raft_listen", "etcd_listen", "etcd_advertise")
-"""Settings that take a list, but whose last flag wins, as in etcd. Merged lists could open a port that a wrapper script
-means to replace."""
+"""Settings that take a list, but whose last flag wins, as in etcd."""
 
 ConfigOption = Annotated[
     list[str] | None, option_without_env("FILE", "YAML configuration file of the node, or of a Danube broker.")
@@ -348,7 +351,7 @@ def with_settings(
         @functools.wraps(command)
         def run(ctx: typer.Context, **options: Any) -> None:
             if "endpoints" in option_names:
-                options["endpoints"] = merge_endpoints(options["endpoints"])
+                options["endpoints"] = select_last_value("--endpoints", options["endpoints"])
             root_context = ctx.find_root()
             root_context.obj = root_context.obj.override({name: options.pop(name) for name in option_names})
             if ctx.invoked_subcommand is None:

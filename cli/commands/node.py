@@ -36,6 +36,7 @@ from ..options import (
     option_without_env,
     parse_assignments,
     parse_duration_ms,
+    select_last_value,
     setting_option,
     with_node_settings,
     with_settings,
@@ -227,10 +228,7 @@ def _load_node_config(options: Mapping[str, Any]) -> Config:
     if "seed_nodes" in flags:
         flags["seed_nodes"] = ",".join(flags["seed_nodes"])
     for name in sorted(flags.keys() & OVERRIDABLE_LISTS):
-        if len(set(flags[name])) > 1:
-            flag = f"--{name.replace('_', '-')}"
-            warn(f"{flag} was given more than once; only the last value is used. Separate addresses with commas")
-        flags[name] = flags[name][-1]
+        flags[name] = select_last_value(f"--{name.replace('_', '-')}", flags[name])
 
     # As in release 0.1.0, the last file wins, because a container image may pass its own file before the user's.
     config_files = flags.pop("config", None) or [os.environ.get("DANUBE_RAFT_CONFIG") or None]

@@ -20,7 +20,15 @@ import typer
 from danube_raft.errors import Corrupt, DiskFailed, DiskFull, NoConnection, NoLeader, NoSpace, Timeout
 
 from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency
-from ..options import Settings, command_group, duration_option, option_without_env, parse_duration_ms, with_settings
+from ..options import (
+    Settings,
+    command_group,
+    duration_option,
+    option_without_env,
+    parse_duration_ms,
+    select_last_value,
+    with_settings,
+)
 from ..output import Format, column_headers, show, show_fields, warn
 from ..progress import ProgressBar
 from ..snapshot_source import SOURCE_HELP, IdentityOption, select_latest, staged_input
@@ -78,11 +86,8 @@ def save(
 
     wait_ms = parse_duration_ms("--wait", wait)
     recipients = [parse_recipient(text, "--recipient") for text in recipient or ()]
-    if recipients_file:
-        # Merged files would let a key that a wrapper script means to replace decrypt the backup.
-        if len(set(recipients_file)) > 1:
-            warn("--recipients-file was given more than once; only the last value is used. Put all keys in one file")
-        recipients += read_recipients(recipients_file[-1])
+    if recipients_path := select_last_value("--recipients-file", recipients_file, "Put all keys in one file"):
+        recipients += read_recipients(recipients_path)
 
     stdout_redirect = contextlib.redirect_stdout(sys.stderr) if is_stdout(Path(file)) else contextlib.nullcontext()
     is_stale = consistency is CopyConsistency.STALE

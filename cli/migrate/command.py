@@ -17,10 +17,10 @@ from ..exit_codes import FAILED
 from ..options import (
     Settings,
     duration_option,
-    merge_endpoints,
     option_without_env,
     parse_duration_ms,
     read_stdin,
+    select_last_value,
     with_settings,
 )
 from ..output import Format, column_headers, escape_controls, fail, format_key, show, warn_if_incomplete
@@ -86,7 +86,7 @@ def import_(
 
     from . import dump_format
 
-    etcd_addresses = merge_endpoints(from_etcd)
+    etcd_addresses = select_last_value("--from-etcd", from_etcd)
     if etcd_addresses is not None:
         if file is not None or lease_ttl is not None:
             raise typer.BadParameter(

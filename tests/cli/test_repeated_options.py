@@ -2,42 +2,32 @@
 
 import pytest
 
-from danube_raft_cli.options import merge_endpoints
 from tests.support.client.fake_node import FakeNode
 
 
-@pytest.mark.parametrize(
-    ("occurrences", "expected"),
-    [
-        (None, None),
-        ([""], ""),
-        (["a:1,b:1", "", "c:1, a:1"], "a:1,b:1,c:1"),
-        (["a:1", "unix:/x,y"], "unix:/x,y"),
-        (["unix:/x", "a:1"], "a:1"),
-    ],
-)
-def test_merge_endpoints(occurrences, expected):
-    assert merge_endpoints(occurrences) == expected
-
-
-def test_repeated_endpoints_are_merged_within_one_level(run, node):
-    def queried(*arguments):
-        return [status["endpoint"] for status in run("-o", "json", *arguments).json]
-
+def test_last_endpoints_flag_wins_with_a_warning(run, node):
     with FakeNode() as other:
-        first, second = ("--endpoints", node.endpoint), ("--endpoints", other.endpoint)
-        assert queried("node", "status", *first, *second) == [node.endpoint, other.endpoint]
-        assert queried(*first, *second, "node", "status") == [node.endpoint, other.endpoint]
-        assert queried(*first, "node", "status", *second) == [other.endpoint]
+        options = ("--endpoints", node.endpoint, "--endpoints", other.endpoint)
+        for arguments in (("node", "status", *options), (*options, "node", "status")):
+            result = run("-o", "json", *arguments)
+            assert [status["endpoint"] for status in result.json] == [other.endpoint]
+            assert "--endpoints was given more than once" in result.err
 
 
-def test_repeated_from_etcd_is_merged(run_fake, monkeypatch):
+def test_repeated_equal_value_causes_no_warning(run, node):
+    result = run("node", "status", "--endpoints", node.endpoint, "--endpoints", node.endpoint)
+    assert result.code == 0
+    assert "more than once" not in result.err
+
+
+def test_last_from_etcd_flag_wins_with_a_warning(run_fake, monkeypatch):
     calls = []
     monkeypatch.setattr(
         "danube_raft_cli.migrate.live_import.import_from_etcd", lambda _, addresses, __: calls.append(addresses) or 0
     )
-    run_fake("import", "--from-etcd", "127.0.0.1:1", "--from-etcd", "127.0.0.1:2")
-    assert calls == ["127.0.0.1:1,127.0.0.1:2"]
+    result = run_fake("import", "--from-etcd", "127.0.0.1:1", "--from-etcd", "127.0.0.1:2")
+    assert calls == ["127.0.0.1:2"]
+    assert "--from-etcd was given more than once" in result.err
 
 
 def test_last_recipients_file_wins_with_a_warning(run_live, tmp_path):
