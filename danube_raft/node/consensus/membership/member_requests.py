@@ -259,7 +259,8 @@ class MemberRequests(Collaborator):
     def _describe_join_wait(self, core: Core, new_node: peer.NodeInfo, now: int) -> str:
         """Say that an invited node has yet to join, or that it cannot because it advertises a running member."""
         for member in core.configuration.members:
-            if is_same_address(member.raft_addr, new_node.raft_addr) and self._nodes.is_reachable(member.node_id, now):
+            is_copied = member.node_id != new_node.node_id and is_same_address(member.raft_addr, new_node.raft_addr)
+            if is_copied and self._nodes.is_reachable(member.node_id, now):
                 return (
                     f"it advertises {new_node.raft_addr}, the address of the running member {member.node_id}: "
                     "set raft_advertise to the new node's own address, and restart it"
