@@ -38,6 +38,17 @@ OVERLOAD_LINES = {
     (DANUBE, GO): ("danube-raft, Go client", COLOURS[DANUBE]),
     (DANUBE, "asyncio"): ("danube-raft, native client", "#1a8a5a"),
 }
+SCENARIO_TITLES = {
+    "follower-fsync:200": "A follower's fsync takes 200 ms",
+    HUNG_DISK: "The leader's disk hangs",
+    "leader-loss:20": "The leader loses 20 % of its packets",
+    "follower-isolated": "A follower is partitioned from its peers",
+    "leader-off": "The leader's host loses power",
+    "all-fsync:30": "Every fsync takes 30 ms",
+    "failover:400": "The leader is killed, on slow disks",
+    "cold-start:400": "All nodes restart, on slow disks",
+}
+"""The scenarios of the page. Any other scenario is shown under its name on the command line."""
 SICK_NODE_SERIES = ((ETCD, "Go"), (DANUBE, "Go"), (DANUBE, "native"))
 SICK_NODE_FIGURES = {"p99_ms": ",.0f", "failed_percent": ".0f", "watch_lag_s": ".1f", "lost_leases": "g"}
 
@@ -167,22 +178,24 @@ def _draw_puts(results: Results, steps: Sequence[Step]) -> str:
 
 
 def format_comparison_table(results: Results) -> str:
-    """One row for each step that both stores have run: their medians, and the ratio with its range."""
+    """One row for each step that both stores have run: their medians, the ratio and its range, and their p99."""
     libraries = LIBRARIES | {REQ: "REQ"}
-    cells = [["network", "work", "library", ETCD, DANUBE, "ratio", "p99, ms"]]
+    cells = [["network", "work", "library", ETCD, DANUBE, "ratio", "range", f"{ETCD} p99, ms", f"{DANUBE} p99, ms"]]
     for step in select_steps(CASES, libraries, PLAN):
         if ratios := table.ratios(results, step):
             case = CASES[step.case]
             row = [f"{step.delay_ms} ms" if step.delay_ms else "loopback", case.title, libraries[step.client]]
             row += _format_medians(results, step, case.figure)
-            row.append(table.format_median_and_range(ratios, "{:.2f}".format))
-            cells.append([*row, "/".join(_format_medians(results, step, "p99_ms"))])
+            row.append(f"{statistics.median(ratios):.2f}")
+            row.append(f"{min(ratios):.2f}–{max(ratios):.2f}" if len(ratios) > 1 else table.MISSING)
+            row += _format_medians(results, step, "p99_ms")
+            cells.append(row)
     return table.markdown_table(cells)
 
 
 def _format_medians(results: Results, step: Step, figure: str) -> list[str]:
     samples = [table.figures_by_round(results, step, system, figure).values() for system in (ETCD, DANUBE)]
-    return [table.format_number(statistics.median(each)) for each in samples if each]
+    return [table.format_number(statistics.median(each)) if each else table.MISSING for each in samples]
 
 
 def format_sick_node_table(results: Results) -> str:
@@ -191,10 +204,11 @@ def format_sick_node_table(results: Results) -> str:
     runs = [run for run in results.runs if not is_combination(run.case) and not is_overload_case(run.case)]
     for row, figures in build_table(run for run in runs if run.client != REQ).items():
         scenarios[row.case][row.system, "Go" if row.client == GO else "native"].append(figures)
-    cells = [["scenario", "store", "client", "p99, ms", "failed, %", "watch lag, s", "lost leases"]]
+    cells = [["scenario", "store", "client", "p99, ms", "failed requests, %", "watch lag, s", "lost leases"]]
     for case, clients in scenarios.items():
+        title = SCENARIO_TITLES.get(case, f"`{case}`")
         for number, series in enumerate(series for series in SICK_NODE_SERIES if series in clients):
-            cells.append(["" if number else f"`{case}`", *series, *_format_worst_figures(clients[series])])
+            cells.append(["" if number else title, *series, *_format_worst_figures(clients[series])])
     columns = [column for column in zip(*cells, strict=True) if not _is_constant_label(column)]
     return table.markdown_table(list(zip(*columns, strict=True)))
 

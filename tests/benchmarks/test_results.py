@@ -150,7 +150,7 @@ def test_performance_docs_match_recorded_benchmark_results():
     page = (ROOT / "docs/reference/performance.md").read_text()
     (commit,) = {Results.read(path).conditions["commit"] for path in RECORDS.glob("*.json")}
     assert f"commit {commit}" in page
-    for name in ("throughput.json", "comparison.json"):
+    for name in ("throughput.json", "comparison.json", "sustained.json"):
         results = Results.read(RECORDS / name)
         assert all(run.figures for run in results.runs)
         assert performance_page.format_comparison_table(results) in page
@@ -164,7 +164,7 @@ def test_performance_docs_match_recorded_benchmark_results():
         statistics.median(run.figures.get(ALL_SERVE, math.inf) for run in combined if run.system == system)
         for system in ("danube-raft", "etcd")
     )
-    assert f"The median is {ours:.1f} s, against {etcd:.1f} s" in page
+    assert f"| Median time until both serve | {etcd:.1f} s | {ours:.1f} s |" in page
 
 
 @pytest.mark.slow
