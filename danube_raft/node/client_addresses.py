@@ -1,6 +1,6 @@
 """The members' client addresses, which are hints for clients.
 
-Members may share a client address, such as that of a load balancer, and a member may have none. A client address
+Members may share a client address, such as a load balancer's, and a member may have none. A client address
 therefore never decides which member a node replaces.
 """
 

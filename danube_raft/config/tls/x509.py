@@ -75,7 +75,7 @@ class Certificate(NamedTuple):
         return _AUTHORITY_KEY_ID_OID in self.extension_by_oid
 
     def names_issuer(self, ca: Certificate) -> bool:
-        """Whether the issuer's name is that of `ca`, and also the key ID if both certificates have one."""
+        """Whether the issuer matches `ca` by name, and also by key ID if both certificates have one."""
         if self.issuer != ca.subject:
             return False
         with contextlib.suppress(KeyError, ValueError, IndexError):

@@ -63,7 +63,7 @@ class IdClaims:
             del self._overlaps[next(iter(self._overlaps))]
 
     def find_original(self, node_id: int) -> Member | None:
-        """Return the member of which the joining node is proven to be a copy."""
+        """Return the member of which the joining node is known to be a copy."""
         overlap = self._overlaps.get(node_id)
         if overlap is None or overlap.duration_ms < self._proof_ms:
             return None

@@ -12,7 +12,7 @@ Replaying that much takes under a second, or about as long as loading the state.
 - a client's download of a snapshot, because further snapshots would delete its file.
 - a shortage of disk space, because a snapshot that takes the node's reserve would stop writes.
 
-Whoever changes `snapshot_log_bytes` chooses the schedule, so only its default has early snapshots.
+Early snapshots are taken only if `snapshot_log_bytes` has its default value. Any other value alone sets the schedule.
 """
 
 from __future__ import annotations
