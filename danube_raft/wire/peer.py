@@ -147,6 +147,7 @@ class Heartbeat(NamedTuple):
 
     `low_space_node_ids` lists the running members whose disk is nearly full. `supports_chunks` means that the sender
     sends and receives large messages in chunks. `received_index` is the last receipt of a quorum, as in the reply.
+    `purged_index` is how far the leader's log is purged. It is 0 up to release 0.9.0.
     """
 
     round: int
@@ -160,6 +161,7 @@ class Heartbeat(NamedTuple):
     low_space_node_ids: tuple[int, ...] = ()
     supports_chunks: bool = False
     received_index: int = 0
+    purged_index: int = 0
 
 
 class HeartbeatReply(NamedTuple):

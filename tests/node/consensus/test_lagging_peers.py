@@ -5,7 +5,7 @@ from dataclasses import replace
 from danube_raft.node.consensus.snapshots.snapshot_coordinator import PURGE_RETRY_INTERVAL_MS
 from danube_raft.node.handler import KV
 from danube_raft.wire import local, peer
-from tests.support.stepped.stepped_consensus import SMALL_LIMITS, leader_with_purged_log, snapshot_done
+from tests.support.stepped.stepped_consensus import SMALL_LIMITS, leader_with_purged_log, make_follower, snapshot_done
 
 PIN_MS = 25_000
 
@@ -64,6 +64,40 @@ def test_regular_snapshots_limit_the_retained_log():
     report_snapshots(node, 6, is_early=False)
     report_snapshots(node, 8, 10)
     assert purged_indexes(node) == [4]
+
+    report_snapshots(node, 12, is_early=False)
+    assert purged_indexes(node) == [6]
+
+
+def follow_for(node, duration_ms, leader_purged_index):
+    for _ in range(duration_ms // 100):
+        node.receive_from_peer(1, peer.Heartbeat(0, 20, 0, purged_index=leader_purged_index))
+        node.advance(100)
+
+
+def test_leader_reports_how_far_it_has_purged():
+    node = leader_with_peer_at(4)
+    report_snapshots(node, 6, 8)
+    node.sent.clear()
+    lead_for(node, 1_000)
+    assert {heartbeat.purged_index for _, heartbeat in node.pop_peer_messages(peer.Heartbeat)} == {4}
+
+
+def test_follower_retains_what_its_leader_retains():
+    node = make_follower(replace(SMALL_LIMITS, snapshot_tail_entries=0))
+    follow_for(node, 100, leader_purged_index=4)
+    report_snapshots(node, 6, 8, 10, 12)
+    assert purged_indexes(node) == [4]
+
+    follow_for(node, PURGE_RETRY_INTERVAL_MS + 1_000, leader_purged_index=15)
+    assert purged_indexes(node) == [10]
+
+
+def test_follower_of_an_older_leader_purges_after_regular_snapshots():
+    node = make_follower(replace(SMALL_LIMITS, snapshot_tail_entries=0))
+    report_snapshots(node, 6, is_early=False)
+    report_snapshots(node, 8, 10)
+    assert purged_indexes(node) == []
 
     report_snapshots(node, 12, is_early=False)
     assert purged_indexes(node) == [6]

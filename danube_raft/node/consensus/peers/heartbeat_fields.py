@@ -1,4 +1,4 @@
-"""The fields of heartbeats that are not Raft's: disk space, memory capacity, receipts and support for chunks."""
+"""The fields of heartbeats that are not Raft's: disk space, memory, receipts, purges and support for chunks."""
 
 from __future__ import annotations
 
@@ -34,6 +34,8 @@ class HeartbeatFields(Piggyback):
         """What this node sends as the leader, or has last received from a leader."""
         self.received_index = 0
         """How far a quorum has received the log. `forwarding.py` maintains it."""
+        self.leader_purged_index = 0
+        """As in the last heartbeat that this node has received."""
         self._leader_low_space = False
         self._low_space_ids: tuple[int, ...] = ()
         """As in the last heartbeat that this node has sent or received."""
@@ -60,11 +62,13 @@ class HeartbeatFields(Piggyback):
             low_space_node_ids=self._low_space_ids,
             supports_chunks=True,
             received_index=self.received_index,
+            purged_index=core.log.purged_index,
         )
 
     def exchange(self, heartbeat: Heartbeat, reply: HeartbeatReply) -> HeartbeatReply:
         self._leader_low_space = heartbeat.low_space and not heartbeat.is_memory_full
         self._low_space_ids = heartbeat.low_space_node_ids
+        self.leader_purged_index = heartbeat.purged_index
         memory = (heartbeat.memory_capacity_bytes, heartbeat.memory_node_id, heartbeat.is_memory_full)
         if memory != self.cluster_memory:
             self.cluster_memory = ClusterMemory(*memory)

@@ -6,6 +6,8 @@ state. A leader therefore retains the log after the match index of each peer, wi
 - The log before the older of the last two regular snapshots is not retained, so `snapshot_log_bytes` limits the disk
   space. The snapshot that was loaded at startup counts as both.
 - A peer that makes no progress for `snapshot_pin_ms` retains nothing, because every start checks the whole log.
+
+A follower may be the next leader, so it retains what its leader retains. The first limit applies to it too.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ class LaggingPeers:
     def record_regular_snapshot(self, index: int) -> None:
         self._regular_snapshot_indexes.append(index)
 
-    def limit_purge_index(self, index: int, match_indexes: Mapping[int, int], now: int) -> int:
+    def limit_leader_purge_index(self, index: int, match_indexes: Mapping[int, int], now: int) -> int:
         """Record the progress of the peers, and return how far the log up to `index` may be purged."""
         self._progress_by_peer = {
             peer_id: self._progress(peer_id, match_index, now)
@@ -43,8 +45,11 @@ class LaggingPeers:
             for progress in self._progress_by_peer.values()
             if now < progress.first_seen_at + self._max_stall_ms
         ]
-        lowest_match_index = min(active_match_indexes, default=index)
-        return min(index, max(lowest_match_index, self._regular_snapshot_indexes[0]))
+        return self.limit_purge_index(index, retained_after=min(active_match_indexes, default=index))
+
+    def limit_purge_index(self, index: int, *, retained_after: int) -> int:
+        """Return how far the log up to `index` may be purged, if a peer may need the entries after `retained_after`."""
+        return min(index, max(retained_after, self._regular_snapshot_indexes[0]))
 
     def _progress(self, peer_id: int, match_index: int, now: int) -> _Progress:
         previous = self._progress_by_peer.get(peer_id)

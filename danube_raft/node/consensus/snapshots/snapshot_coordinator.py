@@ -287,7 +287,12 @@ class SnapshotCoordinator(Collaborator):
         if core.passive:
             return
         unneeded_index = self._log_retention.purge_target_index(pinned_index)
-        target_index = self._lagging_peers.limit_purge_index(unneeded_index, core.leadership.match_indexes, now)
+        if core.role == "leader":
+            match_indexes = core.leadership.match_indexes
+            target_index = self._lagging_peers.limit_leader_purge_index(unneeded_index, match_indexes, now)
+        else:
+            leader_purged_index = self._state.heartbeats.leader_purged_index
+            target_index = self._lagging_peers.limit_purge_index(unneeded_index, retained_after=leader_purged_index)
         self._purge_retry_at = now + PURGE_RETRY_INTERVAL_MS if target_index < unneeded_index else NEVER
 
         index = min(target_index, core.log.applied_index)
