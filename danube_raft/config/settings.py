@@ -12,7 +12,7 @@ Limits that affect how an entry is applied are not settings, because all replica
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import Field, asdict, dataclass, field, fields
 from typing import Any, NamedTuple
 
 from danube_raft.config.access_policy import AccessPolicy
@@ -279,7 +279,7 @@ class Config:
     snapshot_log_bytes: int = setting(STORAGE, 64 * MIB, low=100,
         doc="Amount of Raft log after which a node takes its next regular snapshot. The threshold is the size of the "
             "last snapshot if that is larger, and lower while disk space is short. The default is at most 1/16 of the "
-            "volume. With the default value, a node also takes early snapshots, which keep its start short.")
+            "volume. Unless this is set, a node also takes early snapshots, which keep its start short.")
     digest_ms: int = setting(MONITORING, 600_000, low=0, high=1 << 40,
         doc="Interval between digests, which compare the state of all nodes to detect divergence. A digest also "
             "raises the feature level once all members support a higher level. With 0, digests run only on request "
@@ -454,6 +454,9 @@ class Config:
             "the client grants more.")
     # fmt: on
 
+    specified_settings: tuple[str, ...] = field(default=(), compare=False)
+    """Not a setting: the names of the settings that a file, an environment variable or a flag has specified."""
+
     @property
     def raft_listen_addresses(self) -> tuple[str, ...]:
         return tuple(address.strip() for address in self.raft_listen.split(","))
@@ -584,9 +587,15 @@ class Config:
         values: dict[str, Any] = json.loads(text)
         # JSON has no tuple type.
         values["seed_nodes"] = tuple(values["seed_nodes"])
+        values["specified_settings"] = tuple(values["specified_settings"])
         return Config(**values)
+
+
+def setting_fields() -> list[Field[Any]]:
+    """Return the fields of `Config` that are settings."""
+    return [config_field for config_field in fields(Config) if config_field.metadata]
 
 
 def setting_descriptions() -> dict[str, str]:
     """Return the description of each setting, by name."""
-    return {config_field.name: str(config_field.metadata["doc"]) for config_field in fields(Config)}
+    return {config_field.name: str(config_field.metadata["doc"]) for config_field in setting_fields()}

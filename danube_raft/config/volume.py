@@ -33,12 +33,6 @@ def scale_defaults(volume_bytes: int) -> dict[str, int]:
     }
 
 
-def has_default_value(config: Config, name: str) -> bool:
-    """Whether a setting that is scaled to the volume has its declared or its scaled default."""
-    value: int = getattr(config, name)
-    return value == getattr(Config(), name) or value == scale_defaults(measure_volume_bytes(config.data_dir)).get(name)
-
-
 def measure_volume_bytes(data_dir: str) -> int:
     """Return the size of the file system that holds `data_dir`, or will hold it once it exists; 0 if it is unknown."""
     for directory in (Path(data_dir), *Path(data_dir).parents):

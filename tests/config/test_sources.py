@@ -39,7 +39,7 @@ def test_config_round_trips_through_json():
 
 def test_every_setting_is_documented_and_has_valid_default():
     assert load() == Config()
-    assert set(setting_descriptions()) == set(asdict(Config()))
+    assert set(setting_descriptions()) == set(asdict(Config())) - {"specified_settings"}
     assert all(setting_descriptions().values())
 
 

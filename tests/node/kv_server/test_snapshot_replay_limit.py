@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from danube_raft.config import Config
+from danube_raft.config import Config, load
 from danube_raft.kv.machine import WORK_PER_ENTRY
 from danube_raft.node.kv_server.background import snapshot_replay_limit
 from danube_raft.node.kv_server.background.snapshot_replay_limit import DOWNLOAD_IDLE_MS, MIN_PAUSE_MS, PAUSE_FACTOR
@@ -90,8 +90,7 @@ def test_early_snapshots_are_staggered(tmp_path):
     assert node.peek(local.GetChain)
 
 
-def test_early_snapshot_does_not_delay_a_regular_one(tmp_path, monkeypatch):
-    monkeypatch.setattr(snapshot_replay_limit, "has_default_value", lambda *_: True)
+def test_early_snapshot_does_not_delay_a_regular_one(tmp_path):
     node = start_node(tmp_path, snapshot_log_bytes=30_000)
     commit_puts(node, MIN_ENTRIES)
     assert node.complete_snapshot().is_early
@@ -99,12 +98,26 @@ def test_early_snapshot_does_not_delay_a_regular_one(tmp_path, monkeypatch):
     assert not node.complete_snapshot().is_early
 
 
-@pytest.mark.parametrize("log_bytes", [(32 << 20) + 1, 128 << 20])
-def test_changed_snapshot_log_bytes_disables_early_snapshots(tmp_path, log_bytes):
-    node = start_node(tmp_path, snapshot_log_bytes=log_bytes)
+@pytest.mark.parametrize("log_bytes", [None, "32MiB", Config().snapshot_log_bytes])
+def test_specified_snapshot_log_bytes_disables_early_snapshots(tmp_path, log_bytes):
+    config = Config.from_json(load(flags={"digest_ms": 0, "snapshot_log_bytes": log_bytes}).to_json())
+    node = SteppedKv(tmp_path, config)
+    node.serve()
     commit_puts(node, 3 * MIN_ENTRIES)
     node.advance(60_000)
+    assert bool(node.peek(local.GetChain)) == (log_bytes is None)
+
+
+def test_announced_snapshot_defers_early_snapshots(tmp_path):
+    """A backup opens the file itself, after a check of `backup_dir` that may stall."""
+    node = start_node(tmp_path)
+    commit_puts(node, MIN_ENTRIES)
+    node.send_and_run("snapshot_take", 1, node.complete_snapshot().index)
+    commit_puts(node, MIN_ENTRIES)
+    node.advance(DOWNLOAD_IDLE_MS - 1_000)
     assert not node.peek(local.GetChain)
+    node.advance(1_000)
+    assert node.peek(local.GetChain)
 
 
 @pytest.mark.parametrize("is_abandoned", [False, True])

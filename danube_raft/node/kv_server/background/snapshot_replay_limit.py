@@ -9,16 +9,15 @@ Replaying that much takes under a second, or about as long as loading the state.
 
 - the pause after a snapshot, which is `PAUSE_FACTOR` times its duration. Under a high load, early snapshots are
   therefore cheap or rare.
-- a client's download of a snapshot, because further snapshots would delete its file.
+- a download of a snapshot by a client or a backup, because further snapshots would delete its file.
 - a shortage of disk space, because a snapshot that takes the node's reserve would stop writes.
 
-Early snapshots are taken only if `snapshot_log_bytes` has its default value. Any other value alone sets the schedule.
+A user who specifies `snapshot_log_bytes` has chosen the schedule, so that node takes no early snapshots.
 """
 
 from __future__ import annotations
 
 from danube_raft.config import NEVER, Config
-from danube_raft.config.volume import has_default_value
 from danube_raft.kv.machine import WORK_PER_ENTRY, Machine
 
 MIN_WORK = 10_000 * (WORK_PER_ENTRY + 1)
@@ -37,7 +36,7 @@ class ReplayLimit:
     """The conditions for the next early snapshot of one node."""
 
     def __init__(self, config: Config) -> None:
-        self._is_enabled = has_default_value(config, "snapshot_log_bytes")
+        self._is_enabled = "snapshot_log_bytes" not in config.specified_settings
         self.work_threshold = NEVER
         """The `Machine.applied_work` at which an early snapshot is needed."""
         self._pause_ends_at = 0
@@ -60,5 +59,5 @@ class ReplayLimit:
         self._pause_ends_at = now + min(max(PAUSE_FACTOR * snapshot_duration_ms, MIN_PAUSE_MS), MAX_PAUSE_MS)
 
     def record_download(self, now: int, *, is_complete: bool) -> None:
-        """Record that a client has requested a chunk of a snapshot."""
+        """Record that a client has been told of a snapshot, or has requested a chunk of it."""
         self._download_expires_at = 0 if is_complete else now + DOWNLOAD_IDLE_MS

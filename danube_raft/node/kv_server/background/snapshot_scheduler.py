@@ -513,6 +513,7 @@ class SnapshotService(Service):
         if meta is None or meta.index < index:
             meta = self._memory_snapshot.find_covering(index, now)
         if meta is not None:
+            self._replay_limit.record_download(now, is_complete=False)
             snapshot_info = SnapshotRow(meta.index, meta.term, meta.size, meta.sha256)
             self._replica.respond(request, SnapshotTakeResult(index, snapshot_info))
             return
