@@ -165,9 +165,12 @@ class Job:
 
     def forward_early_signal(self) -> None:
         """Call this after a command's start. A signal that has arrived by then may have preceded the command."""
-        if self.stop_signal:
+        if not self.stop_signal:
+            return
+        # If the command ran at the signal, it is retained already, and a newer process may be a daemon that it starts.
+        if not self._processes_at_signal:
             self._retain_processes()
-            self._send_signal(self.stop_signal, self._may_have_missed_signal)
+        self._send_signal(self.stop_signal, self._may_have_missed_signal)
 
     def _may_have_missed_signal(self, pid: int) -> bool:
         process = psutil.Process(pid)

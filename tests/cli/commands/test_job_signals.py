@@ -249,6 +249,37 @@ def test_early_signal_spares_the_cleanup_that_it_has_caused():
     assert completed.stdout == "finished\n", completed.stderr
 
 
+EARLY_RELOAD_PROGRAM = """
+import os, signal, psutil
+from danube_raft_cli.commands.job import Job, blocking_stop_signals
+
+reader, writer = os.pipe()
+os.set_inheritable(writer, True)
+service = f"setsid bash -c 'echo $$ >&{writer}; exec sleep 60' >&- 2>&- &"
+script = f"reload() {{ {service} read line; exit 0; }}; trap reload HUP; echo >&{writer}; while :; do sleep 0.05; done"
+stdin_reader, stdin_writer = os.pipe()
+os.dup2(stdin_reader, 0)
+with blocking_stop_signals() as signal_mask:
+    job = Job(["bash", "-c", script], os.environ, signal_mask)
+with job:
+    os.read(reader, 1)
+    job.forward_signal(signal.SIGHUP)
+    daemon = psutil.Process(int(os.read(reader, 100)))
+    job.forward_early_signal()
+    os.write(stdin_writer, b"go\\n")
+    job.read_exit_code(20)
+    job.release_daemons(has_exited=True)
+print(daemon.status() != psutil.STATUS_ZOMBIE)
+daemon.kill()
+"""
+
+
+def test_early_signal_spares_the_daemon_that_it_has_caused():
+    """The daemon still has its parent when the owner finishes starting the command."""
+    completed = run_command(sys.executable, "-c", EARLY_RELOAD_PROGRAM)
+    assert completed.stdout == "True\n", completed.stderr
+
+
 ORDER_PROGRAM = """
 import os, signal, psutil
 from danube_raft_cli.commands.job import Job, blocking_stop_signals
