@@ -8,7 +8,6 @@ This module never imports gevent.
 
 from __future__ import annotations
 
-import _thread
 import sys
 import threading
 from collections.abc import Callable
@@ -44,15 +43,8 @@ def start_worker(function: Callable[[], object], name: str) -> None:
     if not has_any_patch() or (is_patched("_thread") and not _is_hub_blocked_by_event_loop()):
         threading.Thread(target=function, name=name, daemon=True).start()
     else:
-        start_native_thread(function)
-
-
-def start_native_thread(function: Callable[[], object]) -> None:
-    """Call a function in a thread of the operating system, which may block without blocking any greenlet."""
-    start_new_thread = _thread.start_new_thread
-    if is_patched("_thread"):
         start_new_thread = sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")
-    start_new_thread(_run_native_worker, (function,))
+        start_new_thread(_run_native_worker, (function,))
 
 
 def _is_hub_blocked_by_event_loop() -> bool:

@@ -23,7 +23,7 @@ import pytest
 from danube_raft import MetadataStore, Node, errors
 from danube_raft.node.transport.loop import Loop
 from tests.support.nodes.ports import free_ports
-from tests.support.nodes.real_node import WAIT_S, embedded_node, until
+from tests.support.nodes.real_node import WAIT_S, embedded_node, is_running, until
 from tests.support.suite.seeds import series
 
 STEP_COUNT = 14
@@ -139,8 +139,10 @@ class Scenario:
             signal_number, self.cause = self.rng.choice([(signal.SIGKILL, "SIGKILL"), (signal.SIGTERM, "code 0")])
             supervisor = find_supervisor(self.node)
             supervisor.send_signal(signal_number)
-            until(lambda: not supervisor.is_running(), "the supervisor to be reaped without a call of wait")
+            until(lambda: not is_running(supervisor), "the supervisor to exit")
+            assert os.waitid(os.P_PID, supervisor.pid, os.WEXITED | os.WNOWAIT), "the application can get the status"
         self.node.wait(WAIT_S)
+        assert self.threads or not supervisor.is_running(), "wait leaves no zombie"
         self.is_running = False
 
     def _fail_thread(self):

@@ -15,7 +15,7 @@ from typing import IO
 
 from danube_raft import errors
 from danube_raft.config import Config
-from danube_raft.greenlets import find_hub, is_patched, start_native_thread
+from danube_raft.greenlets import find_hub, is_patched
 from danube_raft.node.system.child_process import PROGRESS, RESULT, parse_message, send_request, start_child
 from danube_raft.node.system.unused_signals import blocking_unused_signals
 
@@ -47,20 +47,6 @@ class SupervisorProcess:
         """The exit code, or the negated number of the fatal signal."""
         assert self._process.returncode is not None, "the supervisor has exited"
         return self._process.returncode
-
-    def reap_in_background(self) -> None:
-        """Collect the exit code as soon as the supervisor exits, so that it does not remain a zombie."""
-        # gevent's hub does that for the children of its own `Popen`.
-        if not is_patched("subprocess"):
-            start_native_thread(self._reap)
-
-    def _reap(self) -> None:
-        # The application may rely on which of its threads receive a signal.
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        # `Popen.wait` would hold a lock, which a finalizer that stops the node could never get during the shutdown.
-        with contextlib.suppress(ChildProcessError):
-            os.waitid(os.P_PID, self._process.pid, os.WEXITED | os.WNOWAIT)
-        self._process.poll()
 
     def read_message(self) -> tuple[str, str]:
         """Wait for the next message, and return its kind and text. Raises the node's error, or EOFError."""

@@ -1,7 +1,10 @@
 """An embedded node that runs in child processes of the application.
 
 The supervisor's standard output has its progress, its readiness and, just before it exits, its error or what it was
-still waiting for. One thread of the application waits for the supervisor's exit, so that it never remains a zombie.
+still waiting for.
+
+As with `Popen`, only a call such as `wait` or `stop` reaps the supervisor. A thread that reaped it at once would take
+the exit status from an application that watches its children with `os.wait`.
 """
 
 from __future__ import annotations
@@ -25,7 +28,6 @@ class ProcessBackend:
         if reason := describe_missing_interpreter():
             raise errors.Fatal(f"cannot run the node in child processes, because {reason}: use threads=True")
         self._supervisor = SupervisorProcess(config)
-        self._supervisor.reap_in_background()
         self._output_lock = threading.RLock()
         """Reentrant, because a signal handler may stop the node while its thread is reading."""
         self._is_starting = True

@@ -47,7 +47,6 @@ def fake_supervisor():
 def test_supervisor_progress_output_extends_node_startup_timeout(fake_supervisor, monkeypatch):
     def launch(*lines, has_exited=False):
         supervisor = fake_supervisor(*lines, has_exited=has_exited)
-        supervisor.reap_in_background = lambda: None
         monkeypatch.setattr(processes, "SupervisorProcess", lambda _: supervisor)
         return processes.ProcessBackend(Config())
 
