@@ -15,7 +15,8 @@ from tests.support.nodes.real_node import run_command
 from tests.support.suite.seeds import series
 
 LIMIT_S = 30
-ORDINARY_EXCEPTIONS = [ValueError, GeneratorExit]
+NORMAL_ENDS = [None, GeneratorExit]
+ORDINARY_EXCEPTIONS = [ValueError]
 EXCEPTIONS = [*ORDINARY_EXCEPTIONS, errors.LeaseNotFound, SystemExit, KeyboardInterrupt, asyncio.CancelledError]
 OBJECTS = {
     "connection": lambda store: store.connection(),
@@ -92,7 +93,7 @@ async def open_mirror_with_backlog(store, prefix, callback, call_count):
 @pytest.mark.parametrize("seed", series(1, long=20))
 async def test_exception_drops_backlog_of_its_block_only(open_store, seed):
     generator = random.Random(seed)
-    exits = generator.sample([*EXCEPTIONS, None, None], k=len(EXCEPTIONS) + 2)
+    exits = generator.sample([*EXCEPTIONS, *NORMAL_ENDS], k=len(EXCEPTIONS) + len(NORMAL_ENDS))
     async with open_store() as store:
         blocks = []
         for index, exc_type in enumerate(exits):
@@ -102,7 +103,7 @@ async def test_exception_drops_backlog_of_its_block_only(open_store, seed):
             blocks.append((mirror, callback, call_count, exc_type))
 
         for mirror, callback, call_count, exc_type in blocks:
-            if exc_type is None:
+            if exc_type in NORMAL_ENDS:
                 callback.is_released.set()
             leaving = asyncio.create_task(leave_block(mirror, exc_type))
             if exc_type in ORDINARY_EXCEPTIONS:
@@ -112,7 +113,7 @@ async def test_exception_drops_backlog_of_its_block_only(open_store, seed):
             await leaving
 
             assert callback.has_ended.is_set()
-            if exc_type is None:
+            if exc_type in NORMAL_ENDS:
                 expected_counts = (call_count, call_count)
             else:
                 expected_counts = (1, 1) if exc_type in ORDINARY_EXCEPTIONS else (1, 0)

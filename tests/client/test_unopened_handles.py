@@ -94,7 +94,7 @@ async def use_member(handle, name):
     return list(result) if name == "keys" else result
 
 
-async def check_unopened(handle, kind):
+async def check_unopened(handle, kind, *, has_open_failed=False):
     for name, expected in MEMBERS[kind].items():
         if expected is RAISES:
             with raises_how_to_open():
@@ -102,6 +102,9 @@ async def check_unopened(handle, kind):
         else:
             assert await use_member(handle, name) == expected, name
     for apply_operator in OPERATORS.get(kind, LEASE_OPERATORS):
+        if apply_operator is bool and has_open_failed:
+            assert not handle, "`if mirror: mirror.close()` must not replace the error of `open`"
+            continue
         with raises_how_to_open():
             apply_operator(handle)
     assert type(handle).__name__ in repr(handle)
@@ -168,7 +171,7 @@ async def test_opening_or_failed_handle_gives_no_wrong_result(open_client, node,
         may_fail.set()
         with pytest.raises(errors.NoConnection):
             await opening
-        await check_unopened(handle, kind)
+        await check_unopened(handle, kind, has_open_failed=kind == "Mirror")
 
 
 async def test_unopened_lease_is_rejected_wherever_it_is_passed(open_client, danube_node):
@@ -216,7 +219,7 @@ async def test_mirror_whose_first_call_failed_starts_anew(open_client, danube_no
         mirror = store.mirror("/m/", on_change=on_change)
         with pytest.raises(errors.InvalidArgument):
             await call(mirror.open)
-        await check_unopened(mirror, "Mirror")
+        await check_unopened(mirror, "Mirror", has_open_failed=True)
         await call(mirror.open)
         assert (len(mirror), keys_by_call) == (1, 2 * [["/m/a"]])
         await close(mirror)

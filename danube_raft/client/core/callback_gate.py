@@ -20,6 +20,9 @@ class CallbackGate:
 
     def close(self, cause: type[BaseException]) -> None:
         """Let no further callback start, because of an exception of this type."""
+        # A generator gets GeneratorExit after an ordinary `break`, so its block has ended normally.
+        if cause is GeneratorExit:
+            return
         if _is_urgent(cause):
             self.is_urgent = True
         self.is_closed = True
@@ -30,7 +33,4 @@ def _is_urgent(cause: type[BaseException]) -> bool:
 
     After any other exception it may go on, and half of a callback's work would be a new fault.
     """
-    if issubclass(cause, LeaseNotFound):
-        return True
-    # A generator gets GeneratorExit after an ordinary `break`.
-    return not issubclass(cause, (Exception, GeneratorExit))
+    return issubclass(cause, LeaseNotFound) or not issubclass(cause, Exception)

@@ -72,6 +72,8 @@ class MirrorContents:
 
         self.is_opened = is_opened
         """Whether `open` is in progress, or has succeeded."""
+        self.has_open_failed = False
+        """Whether any call of `open` has failed."""
         self.error: DanubeRaftError | None = None
         """The error that stopped the mirror."""
         _LIVE_CONTENTS_REFS.add(ref(self, _LIVE_CONTENTS_REFS.discard))
@@ -158,7 +160,8 @@ class MirrorContents:
             self.keys.discard(key)
 
     def unload(self) -> None:
-        """Return to the state before `open`."""
+        """Return to the state before `open`, which has failed."""
+        self.has_open_failed = True
         self.is_opened = False
         # A reader may still be using the old containers. It checks `is_opened` afterwards.
         self.records = {}
@@ -247,6 +250,12 @@ class MirrorMapping(Mapping[str, Record]):
         count = self._contents.lock.run(lambda: self._contents.count)
         self._contents.raise_if_unreadable()
         return count
+
+    def __bool__(self) -> bool:
+        # An error from a cleanup such as `if mirror: mirror.close()` would replace the error of `open`.
+        if self._contents.has_open_failed and not self._contents.is_opened:
+            return False
+        return len(self) > 0
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.copy())
