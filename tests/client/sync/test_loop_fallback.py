@@ -27,15 +27,16 @@ def test_idioms_on_each_release(danube_node, version):
         "env", *variables, sys.executable, DIRECTORY / "callback_program.py", danube_node.endpoint, "1"
     )
     outcomes = dict(line.split(": ", 1) for line in process.stdout.splitlines())
+    minor = int(version.split(".")[1])
     expected = {
-        "create_task": version != "0.6.0",
-        "get_running_loop in a block": version != "0.6.0",
-        "Django": version >= "0.6.0",
-        "async_to_sync": version >= "0.6.0",
-        "get or create a loop": version >= "0.6.0",
-        "except Exception": version == "0.6.0" or version > "0.7.0",
-        "except Exception, gather": version == "0.6.0" or version > "0.8.0",
-        "except Exception, create_task": version == "0.6.0" or version > "0.8.0",
-        "async def": version > "0.7.0",
+        "create_task": minor != 6,
+        "get_running_loop in a block": minor != 6,
+        "Django": minor >= 6,
+        "async_to_sync": minor >= 6,
+        "get or create a loop": minor >= 6,
+        "except Exception": minor == 6 or minor > 7,
+        "except Exception, gather": minor == 6 or minor > 8,
+        "except Exception, create_task": minor == 6 or minor > 8,
+        "async def": minor > 7,
     }
     assert {name: outcomes[name] == "ok" for name in expected} == expected, process.stdout
