@@ -114,6 +114,12 @@ def test_host_is_replaced_under_new_raft_address(client_addresses, old_name, cap
     assert set(cluster.configuration.voters) == {1, 2, node_id}
 
 
+def test_replacement_in_place_by_client_address_names_the_raft_address():
+    code, message = request(EtcdMemberCluster(), "add", "host3:2380", False, "host3:7750")
+    assert code == InvalidArgument.code
+    assert "--replace host3:2380" in str(message)
+
+
 def test_join_hides_shared_client_address_from_older_leaders(client_addresses, monkeypatch):
     cluster = EtcdMemberCluster()
     client_addresses[4] = "host3:7750"

@@ -282,6 +282,11 @@ class MemberRequests(Collaborator):
             # The history has no client addresses, so it cannot confirm a request that names the old member by one.
             is_repeated_request = new_member is not None and _is_latest_successor(core, new_member)
             if removal is None and not is_repeated_request:
+                if new_member is not None and find_by_client_address([new_member], member_to_replace):
+                    raise InvalidArgument(
+                        f"{member_to_replace} is the client address of {new_member.raft_addr} itself. To replace the "
+                        f"node at that address, use `--replace {new_member.raft_addr}`"
+                    )
                 raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=member_to_replace))
             if new_member is None and removal and removal.reason.startswith(REPLACED_BY):
                 raise MemberNotFound(f"{member_to_replace} is not a member: it was already {removal.reason}")
