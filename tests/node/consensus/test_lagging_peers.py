@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from danube_raft.node.consensus.snapshots.lagging_peers import LaggingPeers
 from danube_raft.node.consensus.snapshots.snapshot_coordinator import PURGE_RETRY_INTERVAL_MS
 from danube_raft.node.handler import KV
 from danube_raft.wire import local, peer
@@ -67,6 +68,13 @@ def test_regular_snapshots_limit_the_retained_log():
 
     report_snapshots(node, 12, is_early=False)
     assert purged_indexes(node) == [6]
+
+
+def test_stall_of_an_earlier_term_does_not_count():
+    peers = LaggingPeers(PIN_MS)
+    assert peers.limit_leader_purge_index(10, {3: 0}, term=2, now=0) == 0
+    assert peers.limit_leader_purge_index(10, {3: 0}, term=2, now=PIN_MS) == 10
+    assert peers.limit_leader_purge_index(20, {3: 0}, term=4, now=2 * PIN_MS) == 0
 
 
 def follow_for(node, duration_ms, leader_purged_index):

@@ -8,6 +8,7 @@ state. A leader therefore retains the log after the match index of each peer, wi
 - A peer that makes no progress for `snapshot_pin_ms` retains nothing, because every start checks the whole log.
 
 A follower may be the next leader, so it retains what its leader retains. The first limit applies to it too.
+A leader that does not report its purges counts as retaining everything.
 """
 
 from __future__ import annotations
@@ -29,12 +30,17 @@ class LaggingPeers:
         self._max_stall_ms = max_stall_ms
         self._regular_snapshot_indexes = deque([0], maxlen=2)
         self._progress_by_peer: dict[int, _Progress] = {}
+        self._progress_term = 0
 
     def record_regular_snapshot(self, index: int) -> None:
         self._regular_snapshot_indexes.append(index)
 
-    def limit_leader_purge_index(self, index: int, match_indexes: Mapping[int, int], now: int) -> int:
+    def limit_leader_purge_index(self, index: int, match_indexes: Mapping[int, int], term: int, now: int) -> int:
         """Record the progress of the peers, and return how far the log up to `index` may be purged."""
+        if term != self._progress_term:
+            # An absent peer has the match index 0 in every term, although it may have caught up in between.
+            self._progress_term = term
+            self._progress_by_peer.clear()
         self._progress_by_peer = {
             peer_id: self._progress(peer_id, match_index, now)
             for peer_id, match_index in match_indexes.items()

@@ -289,7 +289,7 @@ class SnapshotCoordinator(Collaborator):
         unneeded_index = self._log_retention.purge_target_index(pinned_index)
         if core.role == "leader":
             match_indexes = core.leadership.match_indexes
-            target_index = self._lagging_peers.limit_leader_purge_index(unneeded_index, match_indexes, now)
+            target_index = self._lagging_peers.limit_leader_purge_index(unneeded_index, match_indexes, core.term, now)
         else:
             leader_purged_index = self._state.heartbeats.leader_purged_index
             target_index = self._lagging_peers.limit_purge_index(unneeded_index, retained_after=leader_purged_index)
