@@ -167,7 +167,7 @@ class Job:
         """Call this after a command's start. A signal that has arrived by then may have preceded the command."""
         if not self.stop_signal:
             return
-        # If the command ran at the signal, it is retained already, and a newer process may be a daemon that it starts.
+        # If the command was running at the signal, its processes are already retained. A newer one may be a daemon.
         if not self._processes_at_signal:
             self._retain_processes()
         self._send_signal(self.stop_signal, self._may_have_missed_signal)

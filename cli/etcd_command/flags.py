@@ -229,7 +229,7 @@ _IGNORED_FLAGS = (
         "initial-election-tick-advance": BOOL, "raft-read-timeout": DURATION,
         "raft-write-timeout": DURATION, "snapshot-catchup-entries": UINT,
     }),
-    *_ignored("Snapshots are triggered by `snapshot_log_bytes`, and obsolete files are deleted automatically.",
+    *_ignored("A node schedules its snapshots, and deletes obsolete files, automatically.",
         {"snapshot-count": UINT, "max-snapshots": UINT, "max-wals": UINT}),
     *_ignored("It tunes etcd's storage engine.", {
         "backend-batch-interval": DURATION, "backend-batch-limit": INT, "backend-bbolt-freelist-type": TEXT,

@@ -97,7 +97,7 @@ def test_documented_example_config_loads():
     example = page.read_text().split("```yaml\n")[1].split("```")[0]
     with pipe_path(example.encode()) as path:
         config = load(path)
-    assert (config.slow_request_ms, config.snapshot_log_bytes) == (2_000, 128 << 20)
+    assert (config.slow_request_ms, config.history_max_bytes) == (2_000, 128 << 20)
     assert (len(config.seed_nodes), config.data_dir) == (3, str(Path.home() / "danube-data"))
 
 
