@@ -12,7 +12,7 @@ Limits that affect how an entry is applied are not settings, because all replica
 from __future__ import annotations
 
 import json
-from dataclasses import Field, asdict, dataclass, field, fields
+from dataclasses import InitVar, asdict, dataclass, field, fields
 from typing import Any, NamedTuple
 
 from danube_raft.config.access_policy import AccessPolicy
@@ -89,7 +89,7 @@ def setting(section: Section, default: Any, *, doc: str, low: int | None = None,
     return field(default=default, metadata=metadata)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Config:
     """The settings of one node."""
 
@@ -454,8 +454,12 @@ class Config:
             "the client grants more.")
     # fmt: on
 
-    specified_settings: tuple[str, ...] = field(default=(), compare=False)
-    """Not a setting: the names of the settings that a file, an environment variable or a flag has specified."""
+    takes_early_snapshots: InitVar[bool] = True
+    """False if the user has specified `snapshot_log_bytes`. It is no field, because programs expect only settings in
+    `fields` and `asdict`. `replace` preserves it."""
+
+    def __post_init__(self, takes_early_snapshots: bool) -> None:
+        object.__setattr__(self, "takes_early_snapshots", takes_early_snapshots)
 
     @property
     def raft_listen_addresses(self) -> tuple[str, ...]:
@@ -578,24 +582,24 @@ class Config:
         """The time after which a snapshot or digest of a state of this size is aborted."""
         return scale_snapshot_limit(self.snapshot_max_ms, state_bytes)
 
+    def to_arguments(self) -> dict[str, Any]:
+        """Return the arguments from which a child process builds the same `Config`."""
+        settings = {config_field.name: getattr(self, config_field.name) for config_field in fields(self)}
+        return settings | {"takes_early_snapshots": self.takes_early_snapshots}  # type: ignore[attr-defined]
+
     def to_json(self) -> str:
-        """Encode the settings for a child process."""
+        """Encode the settings."""
         return json.dumps(asdict(self))
 
     @staticmethod
     def from_json(text: str) -> Config:
+        """Decode the result of `to_json`, or the JSON of `to_arguments`."""
         values: dict[str, Any] = json.loads(text)
         # JSON has no tuple type.
         values["seed_nodes"] = tuple(values["seed_nodes"])
-        values["specified_settings"] = tuple(values["specified_settings"])
         return Config(**values)
-
-
-def setting_fields() -> list[Field[Any]]:
-    """Return the fields of `Config` that are settings."""
-    return [config_field for config_field in fields(Config) if config_field.metadata]
 
 
 def setting_descriptions() -> dict[str, str]:
     """Return the description of each setting, by name."""
-    return {config_field.name: str(config_field.metadata["doc"]) for config_field in setting_fields()}
+    return {config_field.name: str(config_field.metadata["doc"]) for config_field in fields(Config)}

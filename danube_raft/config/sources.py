@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import Field, replace
+from dataclasses import Field, fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,7 @@ from danube_raft.config.checks import find_problems
 from danube_raft.config.file import FileSettings, read_config_file
 from danube_raft.config.native_ports import resolve_wildcard_seeds
 from danube_raft.config.problems import Problems, collect_problems
-from danube_raft.config.settings import Config, setting_descriptions, setting_fields
+from danube_raft.config.settings import Config, setting_descriptions
 from danube_raft.config.volume import measure_volume_bytes, scale_defaults
 from danube_raft.errors import ConfigInvalid
 
@@ -76,7 +76,8 @@ def load(
             found.has_unreadable_values = True
 
         volume_bytes = measure_volume_bytes(Config(**specified).data_dir)
-        config = Config(**(scale_defaults(volume_bytes) | specified), specified_settings=tuple(raw_values))
+        takes_early_snapshots = "snapshot_log_bytes" not in specified
+        config = Config(**(scale_defaults(volume_bytes) | specified), takes_early_snapshots=takes_early_snapshots)
         config = replace(config, seed_nodes=resolve_wildcard_seeds(config))
         _validate_and_name_sources(config, source_by_setting, found)
         if len(found.messages) > earlier_error_count:
@@ -129,7 +130,7 @@ def _validate_and_name_sources(config: Config, origins: Mapping[str, str], probl
 
 def _parse_values(raw_values: Mapping[str, Any], origins: Mapping[str, str], problems: Problems) -> dict[str, Any]:
     """Convert each value to the type of its setting. An invalid value is added to `problems` instead."""
-    settings = {setting.name: setting for setting in setting_fields()}
+    settings = {setting.name: setting for setting in fields(Config)}
     parsed_values: dict[str, Any] = {}
     for name, value in raw_values.items():
         origin = origins.get(name)

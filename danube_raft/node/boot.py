@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
-from dataclasses import fields
 from pathlib import Path
 from typing import NamedTuple, Self
 
@@ -55,8 +54,7 @@ class Boot(NamedTuple):
 
     def to_request(self) -> str:
         """Encode for a child process."""
-        settings = {field.name: getattr(self.config, field.name) for field in fields(self.config)}
-        return codec.pack((settings, *self[1:])).hex()
+        return codec.pack((self.config.to_arguments(), *self[1:])).hex()
 
     @classmethod
     def from_request(cls, request: str) -> Self:

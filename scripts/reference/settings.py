@@ -1,13 +1,13 @@
-"""The reference page of the node settings, from their declarations."""
+"""The reference page of the node settings, from the fields of `Config`."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
-from dataclasses import Field
+from dataclasses import Field, fields
 from typing import Any
 
-from danube_raft.config.settings import MIB, setting_fields
+from danube_raft.config import MIB, Config
 from scripts.reference.markdown import ensure_period, render_table
 
 TABLE_HEADER = ("Setting", "Default", "Range", "Description")
@@ -24,7 +24,7 @@ def render_blocks() -> Iterator[str]:
     """The blocks of the page."""
     sections: dict[str, list[tuple[str, ...]]] = defaultdict(list)
     unstable_rows: list[tuple[str, ...]] = []
-    for setting in setting_fields():
+    for setting in fields(Config):
         rows = unstable_rows if setting.metadata["unstable"] else sections[setting.metadata["section"]]
         rows.append(_setting_row(setting))
     yield from ("# Settings reference", INTRODUCTION)

@@ -1,9 +1,10 @@
 """The metadata from which the settings reference is generated."""
 
+from dataclasses import fields
+
 import pytest
 
-from danube_raft.config import load, setting_descriptions
-from danube_raft.config.settings import setting_fields
+from danube_raft.config import Config, load, setting_descriptions
 from danube_raft.errors import ConfigInvalid
 
 
@@ -14,7 +15,7 @@ def test_every_setting_has_its_own_description_in_full_sentences():
 
 
 def test_no_config_section_mixes_stable_and_unstable_settings():
-    sections = {(each.metadata["section"], each.metadata["unstable"]) for each in setting_fields()}
+    sections = {(each.metadata["section"], each.metadata["unstable"]) for each in fields(Config)}
     assert len(dict(sections)) == len(sections)
     assert {("Backups", False), ("Event loop", True)} <= sections
 

@@ -37,9 +37,14 @@ def test_config_round_trips_through_json():
     assert Config.from_json(config.to_json()) == config
 
 
+def test_dumped_config_can_be_loaded():
+    config = load(flags={"snapshot_log_bytes": "1MiB"})
+    assert load(flags=asdict(config)) == config
+
+
 def test_every_setting_is_documented_and_has_valid_default():
     assert load() == Config()
-    assert set(setting_descriptions()) == set(asdict(Config())) - {"specified_settings"}
+    assert set(setting_descriptions()) == set(asdict(Config()))
     assert all(setting_descriptions().values())
 
 

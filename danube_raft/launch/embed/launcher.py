@@ -8,6 +8,7 @@ on standard output, preceded by progress messages if there is a large data set t
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import signal
 import subprocess
@@ -40,7 +41,7 @@ class SupervisorProcess:
         self._stdin: IO[bytes] = self._process.stdin
         self.stdout: IO[bytes] = self._process.stdout
         """Unbuffered, so that it polls as readable whenever a message is pending."""
-        send_request(self._process, config.to_json())
+        send_request(self._process, json.dumps(config.to_arguments()))
 
     @property
     def exit_code(self) -> int:

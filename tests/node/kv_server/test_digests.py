@@ -25,7 +25,7 @@ from tests.support.kv.kv_snapshots import encode_snapshot
 from tests.support.kv.payloads import command, payload, unpack_commands
 from tests.support.stepped.stepped_kv import FOLLOWER, SteppedKv, batch, machine_after, members, plant_snapshot, puts
 
-CONFIG = Config(digest_ms=0, snapshot_log_bytes=1 << 30, specified_settings=("snapshot_log_bytes",))
+CONFIG = Config(digest_ms=0, snapshot_log_bytes=1 << 30, takes_early_snapshots=False)
 LEADER = local.Role("leader", 1, 1, 0, 0, 0)
 MAJORITY_HASH, DIVERGED_HASH = bytes(32), bytes(31) + b"\1"
 

@@ -1,11 +1,13 @@
 """Early snapshots limit the log that a start replays, at a small share of the time."""
 
+import json
 import random
 
 import pytest
 
 from danube_raft.config import Config, load
 from danube_raft.kv.machine import WORK_PER_ENTRY
+from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.kv_server.background import snapshot_replay_limit
 from danube_raft.node.kv_server.background.snapshot_replay_limit import DOWNLOAD_IDLE_MS, MIN_PAUSE_MS, PAUSE_FACTOR
 from danube_raft.wire import local
@@ -100,8 +102,10 @@ def test_early_snapshot_does_not_delay_a_regular_one(tmp_path):
 
 @pytest.mark.parametrize("log_bytes", [None, "32MiB", Config().snapshot_log_bytes])
 def test_specified_snapshot_log_bytes_disables_early_snapshots(tmp_path, log_bytes):
-    config = Config.from_json(load(flags={"digest_ms": 0, "snapshot_log_bytes": log_bytes}).to_json())
-    node = SteppedKv(tmp_path, config)
+    config = load(flags={"digest_ms": 0, "snapshot_log_bytes": log_bytes})
+    embedded_config = Config.from_json(json.dumps(config.to_arguments()))
+    boot = Boot.from_request(Boot(embedded_config, Identity(1, 1, 1)).to_request())
+    node = SteppedKv(tmp_path, boot.config)
     node.serve()
     commit_puts(node, 3 * MIN_ENTRIES)
     node.advance(60_000)

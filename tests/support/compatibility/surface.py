@@ -27,7 +27,6 @@ from dataclasses import fields, is_dataclass
 from enum import Enum
 from http.client import HTTPConnection
 from io import StringIO
-from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, get_args, get_type_hints
@@ -231,7 +230,7 @@ def _settings():
     from danube_raft.config import Config
 
     items = {}
-    for setting in filter(attrgetter("metadata"), fields(Config)):
+    for setting in fields(Config):
         items[f"setting {setting.name}"] = {
             "type": str(setting.type),
             "default": _to_json(setting.default),

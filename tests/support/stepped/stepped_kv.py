@@ -33,7 +33,7 @@ ENVELOPE = (b"client", b"")
 SMALL_LIMITS = replace(
     Config(), digest_ms=0, snapshot_log_bytes=1_000, snapshot_backoff_max_ms=600, snapshot_max_ms=5_000
 )
-NO_AUTOMATIC_SNAPSHOTS = Config(snapshot_log_bytes=1 << 30, specified_settings=("snapshot_log_bytes",))
+NO_AUTOMATIC_SNAPSHOTS = Config(snapshot_log_bytes=1 << 30, takes_early_snapshots=False)
 """With these settings, snapshots are taken only on request."""
 FOLLOWER = local.Role("follower", 1, 9, 0, 0, 0)
 

@@ -36,7 +36,7 @@ class ReplayLimit:
     """The conditions for the next early snapshot of one node."""
 
     def __init__(self, config: Config) -> None:
-        self._is_enabled = "snapshot_log_bytes" not in config.specified_settings
+        self._is_enabled: bool = config.takes_early_snapshots  # type: ignore[attr-defined]  # an InitVar
         self.work_threshold = NEVER
         """The `Machine.applied_work` at which an early snapshot is needed."""
         self._pause_ends_at = 0
