@@ -327,6 +327,7 @@ class Script:
         fields.pop("boot_nonce", None)
         fields.pop("receiver_nonce", None)
         fields.pop("supports_chunks", None)
+        fields.pop("purged_index", None)
         # Unusual values are printed only when they occur.
         space_fields = ("low_space", "low_space_node_ids", "memory_capacity_bytes", "memory_node_id", "is_memory_full")
         for field in (*space_fields, "offer_index", "received_index", "disk_latency_ms", "cause", "is_takeover"):
