@@ -44,6 +44,8 @@ SCRIPTS = {
     "/fleet/private/0/": [(0, (), None, 1), (2, ""), (0, (), 2, False), (13, ""), (0, (), None, 2), SILENCE],
 }
 """The status and result for each request of a broker's three clients. The last client meets a node of 0.8.0."""
+SMALL_READ_PREFIX = ""
+"""A client whose script has ended meets only silence. After some seconds, it seeks a healthy node with a small read."""
 
 
 def record_requests(client, directory):
@@ -62,6 +64,8 @@ def record_requests(client, directory):
                 identity, *delimiter, body = node.recv_multipart()
                 request = codec.unpack(body)
                 name = request[CLIENT_ID + 3] if request[OP] in ("range", "watch_poll") else "lease"
+                if name == SMALL_READ_PREFIX:
+                    continue
                 if (position := len(requests[name])) < len(SCRIPTS[name]):
                     number = connections[name].setdefault(identity, len(connections[name]))
                     requests[name].append((number, delimiter, request[:CLIENT_ID], request[CLIENT_ID + 1 :]))
