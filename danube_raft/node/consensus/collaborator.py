@@ -108,12 +108,12 @@ class ConsensusState:
         """Messages for the kv-server that keep their order with committed entries, and wait until it has a state."""
         self.housekeeping_due_at = 0
 
-        self.previously_resumed_at = -NEVER
-        """The end of the pause before the last."""
         self.resumed_at = -NEVER
         """When the last pause of this process ended."""
         self.pause_ms = 0
         """By how much that pause delayed a timer."""
+        self.pausing_since = -NEVER
+        """The start of the last series of pauses. The process ends a series by running for an election timeout."""
 
         self.condition = Condition()
         self.is_draining = False
@@ -121,8 +121,10 @@ class ConsensusState:
 
     def record_pause(self, pause_ms: int, now: int) -> None:
         """Record that this process has woken up too late."""
-        if now > self.resumed_at:
-            self.previously_resumed_at = self.resumed_at
+        paused_at = now - pause_ms
+        running_ms = paused_at - self.resumed_at
+        if running_ms >= self.config.election_min_ms:
+            self.pausing_since = paused_at
         self.resumed_at = now
         self.pause_ms = pause_ms
 

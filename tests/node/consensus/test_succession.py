@@ -15,6 +15,12 @@ def stall_disk(peers):
     peers.node.receive(KV, local.Propose(1, b"batch"))
 
 
+def pause(peers, pause_ms):
+    """Stop node 2 until its next timer is late by `pause_ms`."""
+    peers.node.now = peers.node.handler._state.core.next_tick_at() + pause_ms
+    peers.node.tick()
+
+
 def run_ignoring_transfers(peers, duration_ms):
     """Return the role of node 2 afterward."""
     ends_at = peers.node.now + duration_ms
@@ -484,26 +490,56 @@ def test_leader_with_one_slow_link_transfers_without_an_outage():
 
 def test_old_pause_does_not_confirm_an_interruption():
     peers = lead()
-    for pause_ms in (60, 101):
-        peers.node.now = peers.node.handler._state.core.next_tick_at() + pause_ms
-        peers.node.tick()
+    for pause_ms in (60, 110):
+        pause(peers, pause_ms)
         assert peers.run(500) is None
     peers.round_trip_ms = {}
     assert peers.run(1_400) is None
 
 
-@pytest.mark.parametrize(("outranked_ms", "transfer"), [(25, None), (550, peer.TimeoutNow(peer.SLOW_CPU))])
-def test_leader_transfers_at_a_second_pause_once_its_rivals_could_notice_theirs(outranked_ms, transfer):
+@pytest.mark.parametrize(("between_ms", "transfer"), [(25, None), (350, peer.TimeoutNow(peer.SLOW_CPU))])
+def test_leader_transfers_at_a_second_pause_once_its_rivals_could_notice_theirs(between_ms, transfer):
     peers = lead()
     peers.round_trip_ms = {}
-    for running_ms in (outranked_ms, 25):
-        peers.node.now = peers.node.handler._state.core.next_tick_at() + 200
-        peers.node.tick()
+    for running_ms in (between_ms, 25):
+        pause(peers, 200)
         result = peers.run(running_ms)
     assert result == transfer
 
 
-def test_leader_stays_after_one_stall_of_a_link_and_one_pause():
+@pytest.mark.parametrize(("calm_ms", "transfer"), [(300, peer.TimeoutNow(peer.SLOW_CPU)), (1_100, None)])
+def test_starvation_starts_at_the_first_of_a_series_of_pauses(calm_ms, transfer):
+    """Under a CPU quota, the first pauses are too short to make a rival better."""
+    peers = lead()
+    pause(peers, 60)
+    assert peers.run(calm_ms) is None
+    peers.round_trip_ms = {}
+    pause(peers, 200)
+    pause(peers, 200)
+    assert peers.run(25) == transfer
+
+
+def test_leader_on_a_busy_host_stays_after_one_long_pause():
+    peers = lead()
+    for _ in range(4):
+        pause(peers, 60)
+        assert peers.run(400) is None
+    pause(peers, 400)
+    assert peers.run(4_000) is None
+
+
+@pytest.mark.parametrize(("rival_commit_ms", "transfer"), [(10, peer.TimeoutNow(peer.SLOW_CPU)), (60, None)])
+def test_pauses_count_only_if_they_are_clearly_longer_than_those_of_the_rivals(rival_commit_ms, transfer):
+    """If all nodes are starved, the pauses of both ends add up in the response times of the leader's links."""
+    peers = lead(reply_fields={"commit_ms": rival_commit_ms})
+    peers.round_trip_ms = {}
+    for _ in range(4):
+        pause(peers, 200)
+    assert peers.run(25) == transfer
+
+
+@pytest.mark.parametrize("pause_ms", [300, 1_000])
+def test_leader_stays_after_one_stall_of_a_link_and_one_pause(pause_ms):
     peers = lead()
     peers.run(3_000)
     round_trip_ms = peers.round_trip_ms
@@ -511,7 +547,7 @@ def test_leader_stays_after_one_stall_of_a_link_and_one_pause():
     assert peers.run(300) is None
     peers.round_trip_ms = round_trip_ms
     assert peers.run(1_500) is None
-    peers.node.now += 300
+    peers.node.now += pause_ms
     peers.node.tick()
     assert peers.run(25) is None
 
@@ -520,8 +556,7 @@ def test_short_pauses_do_not_confirm_an_interruption():
     peers = lead()
     peers.round_trip_ms = {}
     for _ in range(6):
-        peers.node.now = peers.node.handler._state.core.next_tick_at() + 60
-        peers.node.tick()
+        pause(peers, 60)
         assert peers.run(25) is None
 
 

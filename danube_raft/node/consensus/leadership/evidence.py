@@ -19,7 +19,6 @@ from dataclasses import dataclass
 
 from danube_raft.node.consensus.leadership.leader_ranking import LeaderRanking
 from danube_raft.node.consensus.leadership.observation import Observation
-from danube_raft.node.consensus.pings.commit_latency import MIN_GAIN_MS
 
 CONFIRMATION_ROUNDS = 20
 MAX_ROUNDS_PER_REPLY = 3
@@ -47,6 +46,7 @@ class Evidence:
     """The evidence against the leader of one term."""
 
     def __init__(self, ping_interval_ms: int) -> None:
+        self._round_ms = ping_interval_ms
         self._confirmation_ms = CONFIRMATION_ROUNDS * ping_interval_ms
         self._max_ms_per_reply = MAX_ROUNDS_PER_REPLY * ping_interval_ms
         self._disturbance_ms = DISTURBANCE_ROUNDS * ping_interval_ms
@@ -64,10 +64,12 @@ class Evidence:
 
     def add(self, observation: Observation, ranking: LeaderRanking, outranked_ms: int, *, is_outage: bool) -> None:
         """Count the new replies of the rivals that outrank the leader. It has been outranked for `outranked_ms`."""
-        is_starved = self._is_starved(observation, outranked_ms)
+        keeps_pausing = self._keeps_pausing(observation, outranked_ms)
         for rival_id in ranking.better_ids:
             replied_at = observation.replied_at[rival_id]
             commits_faster = ranking.commits_faster(rival_id)
+            # On a busy host, short pauses are common. If all nodes are starved, the rival's pauses are about as long.
+            is_starved = keeps_pausing and ranking.is_long_pause(observation.pause_ms, rival_id)
             # New evidence starts at this reply, because the time before a fault must not count against the leader.
             evidence = self._by_rival.setdefault(rival_id, _RivalEvidence(counted_until=replied_at))
 
@@ -93,15 +95,16 @@ class Evidence:
             return self._confirmation_ms
         return QUORUM_SPEED_UP * weight_ms
 
-    def _is_starved(self, observation: Observation, outranked_ms: int) -> bool:
-        """Whether the leader's process keeps pausing, as under a small CPU quota. One pause must not cost a term."""
+    def _keeps_pausing(self, observation: Observation, outranked_ms: int) -> bool:
+        """Whether the leader's process has just paused again, as under a small CPU quota."""
         has_just_resumed = observation.running_ms == 0
-        # On a busy host, short pauses are common.
-        was_pause_long = observation.pause_ms > MIN_GAIN_MS
-        has_paused_before = observation.previous_pause_age_ms <= self._confirmation_ms
-        # If all nodes are starved, the rivals need time to report their own pauses.
-        is_new_disturbance = outranked_ms >= self._disturbance_ms
-        return has_just_resumed and was_pause_long and has_paused_before and is_new_disturbance
+        # One pause must not cost a term, however long it is.
+        has_paused_before = observation.pausing_ms > observation.pause_ms
+        # This time starts at the first pause, because the rankings show a starvation only after several pauses.
+        is_new_disturbance = observation.pausing_ms >= self._disturbance_ms
+        # The earlier pauses may have been harmless, as on a busy host.
+        was_outranked_before = outranked_ms >= self._round_ms
+        return has_just_resumed and has_paused_before and is_new_disturbance and was_outranked_before
 
     def is_conclusive(self, better_ids: Collection[int]) -> bool:
         """Whether one of the rivals that were just added has outranked the leader for the confirmation time."""

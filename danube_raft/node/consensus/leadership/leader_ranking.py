@@ -243,6 +243,10 @@ class LeaderRanking:
                     return True
         return False
 
+    def is_long_pause(self, pause_ms: int, rival_id: int) -> bool:
+        """Whether a pause of the leader clearly exceeds a rival's commit latency, which covers the rival's pauses."""
+        return self._is_clearly_slower(pause_ms, self.rival_commit_ms[rival_id])
+
     def count_served_voters(self, rival_id: int) -> int:
         """Count the voters that a rival reaches about as fast as it commits."""
         commit_ms = self.rival_commit_ms[rival_id]

@@ -60,8 +60,8 @@ class Observation(NamedTuple):
     """The time since the end of the leader's last pause. It is 0 if the process has just resumed."""
     pause_ms: int
     """The length of that pause."""
-    previous_pause_age_ms: int
-    """The time since the end of the pause before it."""
+    pausing_ms: int
+    """The time since the start of the series to which that pause belongs (`ConsensusState.pausing_since`)."""
 
 
 class Observer:
@@ -130,7 +130,7 @@ class Observer:
             has_traffic_dropped=self._traffic.has_dropped,
             running_ms=now - state.resumed_at,
             pause_ms=state.pause_ms,
-            previous_pause_age_ms=now - state.previously_resumed_at,
+            pausing_ms=now - state.pausing_since,
         )
 
     def _find_valid_reply(self, history: PingHistory, now: int) -> VoterState | None:
