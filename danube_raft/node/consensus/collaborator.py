@@ -19,6 +19,7 @@ from danube_raft.config import NEVER
 from danube_raft.node.boot import Boot
 from danube_raft.node.condition import Condition
 from danube_raft.node.consensus.history.log_hashes import LogHashes
+from danube_raft.node.consensus.pauses import Pauses
 from danube_raft.node.consensus.peers.heartbeat_fields import HeartbeatFields
 from danube_raft.node.consensus.pings.ping_history import PingHistory
 from danube_raft.node.handler import LINKS, FromPeer, ToPeer
@@ -108,25 +109,10 @@ class ConsensusState:
         """Messages for the kv-server that keep their order with committed entries, and wait until it has a state."""
         self.housekeeping_due_at = 0
 
-        self.resumed_at = -NEVER
-        """When the last pause of this process ended."""
-        self.pause_ms = 0
-        """By how much that pause delayed a timer."""
-        self.pausing_since = -NEVER
-        """The start of the last series of pauses. The process ends a series by running for an election timeout."""
-
+        self.pauses = Pauses(self.config.heartbeat_ms)
         self.condition = Condition()
         self.is_draining = False
         """As in `local.Faults`."""
-
-    def record_pause(self, pause_ms: int, now: int) -> None:
-        """Record that this process has woken up too late."""
-        paused_at = now - pause_ms
-        running_ms = paused_at - self.resumed_at
-        if running_ms >= self.config.election_min_ms:
-            self.pausing_since = paused_at
-        self.resumed_at = now
-        self.pause_ms = pause_ms
 
     @property
     def faults(self) -> local.Faults:

@@ -278,7 +278,7 @@ class Consensus(Handler):
         else:
             late_ms = now - self._pinger.wake_deadline
         if late_ms > self._pinger.urgent_interval_ms // 3:
-            state.record_pause(late_ms, now)
+            state.pauses.record(late_ms, now)
 
         if now >= state.housekeeping_due_at:
             for before_output in self._before_output_hooks:

@@ -490,24 +490,25 @@ def test_leader_with_one_slow_link_transfers_without_an_outage():
 
 def test_old_pause_does_not_confirm_an_interruption():
     peers = lead()
-    for pause_ms in (60, 110):
-        pause(peers, pause_ms)
-        assert peers.run(500) is None
+    pause(peers, 110)
+    assert peers.run(200) is None
+    pause(peers, 110)
+    assert peers.run(4_000) is None
     peers.round_trip_ms = {}
     assert peers.run(1_400) is None
 
 
-@pytest.mark.parametrize(("between_ms", "transfer"), [(25, None), (350, peer.TimeoutNow(peer.SLOW_CPU))])
+@pytest.mark.parametrize(("between_ms", "transfer"), [(25, None), (250, peer.TimeoutNow(peer.SLOW_CPU))])
 def test_leader_transfers_at_a_second_pause_once_its_rivals_could_notice_theirs(between_ms, transfer):
     peers = lead()
     peers.round_trip_ms = {}
     for running_ms in (between_ms, 25):
-        pause(peers, 200)
+        pause(peers, 250)
         result = peers.run(running_ms)
     assert result == transfer
 
 
-@pytest.mark.parametrize(("calm_ms", "transfer"), [(300, peer.TimeoutNow(peer.SLOW_CPU)), (1_100, None)])
+@pytest.mark.parametrize(("calm_ms", "transfer"), [(200, peer.TimeoutNow(peer.SLOW_CPU)), (500, None)])
 def test_starvation_starts_at_the_first_of_a_series_of_pauses(calm_ms, transfer):
     """Under a CPU quota, the first pauses are too short to make a rival better."""
     peers = lead()
@@ -521,21 +522,41 @@ def test_starvation_starts_at_the_first_of_a_series_of_pauses(calm_ms, transfer)
 
 def test_leader_on_a_busy_host_stays_after_one_long_pause():
     peers = lead()
+    pause(peers, 110)
+    assert peers.run(4_000) is None
     for _ in range(4):
         pause(peers, 60)
-        assert peers.run(400) is None
+        assert peers.run(200) is None
     pause(peers, 400)
     assert peers.run(4_000) is None
 
 
-@pytest.mark.parametrize(("rival_commit_ms", "transfer"), [(10, peer.TimeoutNow(peer.SLOW_CPU)), (60, None)])
-def test_pauses_count_only_if_they_are_clearly_longer_than_those_of_the_rivals(rival_commit_ms, transfer):
-    """If all nodes are starved, the pauses of both ends add up in the response times of the leader's links."""
+@pytest.mark.parametrize(("rival_commit_ms", "transfer"), [(10, peer.TimeoutNow(peer.SLOW_CPU)), (30, None)])
+def test_series_of_pauses_counts_only_if_they_are_clearly_longer_than_those_of_the_rivals(rival_commit_ms, transfer):
+    """A rival reports its pauses as its commit latency. The pauses of both ends add up in the leader's links."""
     peers = lead(reply_fields={"commit_ms": rival_commit_ms})
     peers.round_trip_ms = {}
     for _ in range(4):
-        pause(peers, 200)
+        pause(peers, 140)
     assert peers.run(25) == transfer
+
+
+@pytest.mark.parametrize(("pause_ms", "round_trip_ms", "pause_count"), [(200, 40, 4), (500, 150, 2), (900, 280, 2)])
+def test_pauses_add_up_if_the_rivals_are_distant(pause_ms, round_trip_ms, pause_count):
+    peers = lead({1: round_trip_ms, 3: round_trip_ms}, between_ms=round_trip_ms)
+    assert peers.run(3_000) is None
+    for _ in range(pause_count):
+        pause(peers, pause_ms)
+        transfer = peers.run(25)
+    assert transfer == peer.TimeoutNow(peer.SLOW_CPU)
+
+
+def test_long_pauses_add_up_although_they_form_no_series():
+    peers = lead()
+    pause(peers, 900)
+    assert peers.run(1_200) is None
+    pause(peers, 900)
+    assert peers.run(25) == peer.TimeoutNow(peer.SLOW_CPU)
 
 
 @pytest.mark.parametrize("pause_ms", [300, 1_000])
@@ -547,6 +568,8 @@ def test_leader_stays_after_one_stall_of_a_link_and_one_pause(pause_ms):
     assert peers.run(300) is None
     peers.round_trip_ms = round_trip_ms
     assert peers.run(1_500) is None
+    pause(peers, 60)
+    assert peers.run(200) is None
     peers.node.now += pause_ms
     peers.node.tick()
     assert peers.run(25) is None

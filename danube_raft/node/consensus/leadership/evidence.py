@@ -9,7 +9,8 @@ Evidence grows with each reply of the rival, not with the clock, so a single sta
     commits faster               three times as fast   the confirmation time
     would end an outage          as above              `MEMORY_MS`
 
-A leader that is starved of CPU does not wait for replies. A *round* is the interval between two urgent pings.
+A leader that is starved of CPU reads the replies seconds late, so its own pauses count as evidence too. A lasting
+series of pauses completes the evidence at once. A *round* is the interval between two urgent pings.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class _RivalEvidence:
     """The evidence that one rival would be the better leader."""
 
     counted_until: int
-    """The arrival of the rival's last reply that `total_ms` includes."""
+    """The arrival of the rival's last reply, or the end of the leader's last pause, that `total_ms` includes."""
     total_ms: int = 0
     expires_at: int = 0
     """Until then, the evidence is kept even while the rival does not outrank the leader."""
@@ -62,20 +63,25 @@ class Evidence:
             if has_expired or is_discredited:
                 del self._by_rival[rival_id]
 
-    def add(self, observation: Observation, ranking: LeaderRanking, outranked_ms: int, *, is_outage: bool) -> None:
-        """Count the new replies of the rivals that outrank the leader. It has been outranked for `outranked_ms`."""
-        keeps_pausing = self._keeps_pausing(observation, outranked_ms)
+    def add(self, observation: Observation, ranking: LeaderRanking, *, is_outage: bool) -> None:
+        """Count the new replies of the rivals that outrank the leader, or the pause that the leader has just had."""
+        has_just_paused = observation.running_ms == 0 and observation.pause_ms > self._round_ms
         for rival_id in ranking.better_ids:
             replied_at = observation.replied_at[rival_id]
             commits_faster = ranking.commits_faster(rival_id)
-            # On a busy host, short pauses are common. If all nodes are starved, the rival's pauses are about as long.
-            is_starved = keeps_pausing and ranking.is_long_pause(observation.pause_ms, rival_id)
+            is_new = rival_id not in self._by_rival
             # New evidence starts at this reply, because the time before a fault must not count against the leader.
             evidence = self._by_rival.setdefault(rival_id, _RivalEvidence(counted_until=replied_at))
 
-            uncounted_ms = max(0, replied_at - evidence.counted_until)
-            evidence.counted_until += uncounted_ms
-            evidence.total_ms += self._weigh_ms(uncounted_ms, commits_faster=commits_faster, is_starved=is_starved)
+            if has_just_paused:
+                added_ms = self._count_pause(evidence, observation, is_new=is_new)
+            else:
+                added_ms = self._count_reply(evidence, replied_at)
+            if commits_faster:
+                added_ms *= QUORUM_SPEED_UP
+            evidence.total_ms += added_ms
+            if commits_faster and self._is_starved(observation, ranking, rival_id):
+                evidence.total_ms = self._confirmation_ms
 
             # The expiry never moves back, or a link that is slow while it recovers would erase its outage.
             if is_outage:
@@ -85,26 +91,32 @@ class Evidence:
                 # A leader that loses packets looks healthy whenever a few pings in a row pass.
                 evidence.expires_at = max(evidence.expires_at, replied_at + self._confirmation_ms)
 
-    def _weigh_ms(self, uncounted_ms: int, *, commits_faster: bool, is_starved: bool) -> int:
-        """How much the evidence grows if a rival's newest reply arrived `uncounted_ms` after the last counted reply."""
-        weight_ms = min(uncounted_ms, self._max_ms_per_reply)
-        if not commits_faster:
-            return weight_ms
-        if is_starved:
-            # A starved leader reads the replies to its pings seconds late, so it cannot wait for them.
-            return self._confirmation_ms
-        return QUORUM_SPEED_UP * weight_ms
+    def _count_reply(self, evidence: _RivalEvidence, replied_at: int) -> int:
+        """Mark the time until a rival's newest reply as counted, and return how much of it is evidence."""
+        uncounted_ms = max(0, replied_at - evidence.counted_until)
+        evidence.counted_until += uncounted_ms
+        return min(uncounted_ms, self._max_ms_per_reply)
 
-    def _keeps_pausing(self, observation: Observation, outranked_ms: int) -> bool:
-        """Whether the leader's process has just paused again, as under a small CPU quota."""
+    def _count_pause(self, evidence: _RivalEvidence, observation: Observation, *, is_new: bool) -> int:
+        """Mark the time until the end of the leader's pause as counted, and return how much of it is evidence."""
+        uncounted_ms = observation.now - evidence.counted_until
+        evidence.counted_until = observation.now
+        # The pause may have started a round before the timer that it has delayed.
+        pause_ms = observation.pause_ms + self._round_ms
+        if is_new:
+            # One pause must not cost a term, however long it is.
+            return min(pause_ms, self._max_ms_per_reply)
+        return min(pause_ms, uncounted_ms)
+
+    def _is_starved(self, observation: Observation, ranking: LeaderRanking, rival_id: int) -> bool:
+        """Whether the leader's process keeps pausing, as under a small CPU quota, and the rival's does not."""
         has_just_resumed = observation.running_ms == 0
-        # One pause must not cost a term, however long it is.
-        has_paused_before = observation.pausing_ms > observation.pause_ms
-        # This time starts at the first pause, because the rankings show a starvation only after several pauses.
-        is_new_disturbance = observation.pausing_ms >= self._disturbance_ms
-        # The earlier pauses may have been harmless, as on a busy host.
-        was_outranked_before = outranked_ms >= self._round_ms
-        return has_just_resumed and has_paused_before and is_new_disturbance and was_outranked_before
+        # If all nodes are starved, the rival's pauses are about as long.
+        is_pause_harmful = ranking.is_pause_clearly_slower(observation.pause_ms, rival_id)
+        has_paused_before = observation.long_pause_count > 1
+        # A series starts before the evidence does, because a ranking shows a starvation only after several pauses.
+        is_series_lasting = observation.pause_series_ms >= self._disturbance_ms
+        return has_just_resumed and is_pause_harmful and has_paused_before and is_series_lasting
 
     def is_conclusive(self, better_ids: Collection[int]) -> bool:
         """Whether one of the rivals that were just added has outranked the leader for the confirmation time."""

@@ -60,8 +60,10 @@ class Observation(NamedTuple):
     """The time since the end of the leader's last pause. It is 0 if the process has just resumed."""
     pause_ms: int
     """The length of that pause."""
-    pausing_ms: int
-    """The time since the start of the series to which that pause belongs (`ConsensusState.pausing_since`)."""
+    pause_series_ms: int
+    """The time since the start of the series to which that pause belongs (`pauses.py`)."""
+    long_pause_count: int
+    """The long pauses of that series."""
 
 
 class Observer:
@@ -128,15 +130,16 @@ class Observer:
             queueing_ms=self._traffic.queueing_ms,
             is_traffic_fast=self._traffic.is_fast,
             has_traffic_dropped=self._traffic.has_dropped,
-            running_ms=now - state.resumed_at,
-            pause_ms=state.pause_ms,
-            pausing_ms=now - state.pausing_since,
+            running_ms=now - state.pauses.resumed_at,
+            pause_ms=state.pauses.last_ms,
+            pause_series_ms=now - state.pauses.series_started_at,
+            long_pause_count=state.pauses.long_pause_count,
         )
 
     def _find_valid_reply(self, history: PingHistory, now: int) -> VoterState | None:
         """A follower's last reply. It expires, or a voter that has become unreachable would remain a rival forever."""
         lifetime_ms = self._config.election_max_ms
-        has_just_resumed = self._state.resumed_at == now
+        has_just_resumed = self._state.pauses.resumed_at == now
         if has_just_resumed:
             # A starved leader has not read the newer replies yet. Without any reply, it would have no rival.
             lifetime_ms *= 2

@@ -163,5 +163,5 @@ class Succession(Collaborator):
 
         # Evidence grows only with new replies. Urgent pings bring them sooner, and soon displace a single late reply.
         self._pinger.mark_urgent(now)
-        evidence.add(observation, ranking, outranked_ms, is_outage=has_outage)
+        evidence.add(observation, ranking, is_outage=has_outage)
         return evidence.is_conclusive(ranking.better_ids)

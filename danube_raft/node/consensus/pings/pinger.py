@@ -200,8 +200,8 @@ class Pinger(Collaborator):
 
         # If all nodes are starved, the leader notices that sooner than the pings of this node do.
         current_pause_ms = now - self.wake_deadline
-        has_paused = now - state.resumed_at < state.config.election_min_ms
-        recent_pause_ms = state.pause_ms if has_paused else 0
+        has_paused = now - state.pauses.resumed_at < state.config.election_min_ms
+        recent_pause_ms = state.pauses.last_ms if has_paused else 0
         return max(quorum_ms, own_disk_ms, current_pause_ms, recent_pause_ms)
 
     def write_wait_ms(self, core: Core, now: int) -> int:
