@@ -2,7 +2,8 @@
 
 Start at `handler.py`, which drives the core and dispatches all other work to collaborators (`collaborator.py`). The
 Raft algorithm itself is in `raft/`, including the elections. `forwarding.py` routes the kv-servers' requests to the
-leader, and `report_relay.py` carries their requests for another member's report.
+leader, and `report_relay.py` carries their requests for another member's report. `pauses.py` records when this
+process was not running.
 
 | package | purpose | start at |
 |---|---|---|

@@ -9,7 +9,7 @@ from danube_raft.config import NEVER
 from danube_raft.node.consensus.pings.commit_latency import MIN_GAIN_MS
 
 HEARTBEATS_BETWEEN_SERIES = 3
-"""Pauses form one *series* until the process runs for this long."""
+"""The running time that ends a *series* of pauses. Up to one of these heartbeats may belong to the next pause."""
 
 
 class Pauses:
@@ -20,17 +20,18 @@ class Pauses:
         self.resumed_at = -NEVER
         """When the last pause ended."""
         self.last_ms = 0
+        """The length of that pause."""
         self.series_started_at = -NEVER
-        self.long_pause_count = 0
-        """The pauses of the series that exceed `MIN_GAIN_MS`. On a busy host, shorter pauses are common."""
+        self.earlier_long_pause_ended_at = -NEVER
+        """The end of the series' latest pause above `MIN_GAIN_MS`, not counting the last pause."""
 
     def record(self, pause_ms: int, now: int) -> None:
         """Record that this process has woken up too late."""
         paused_at = now - pause_ms
         if paused_at - self.resumed_at >= self._between_series_ms:
             self.series_started_at = paused_at
-            self.long_pause_count = 0
-        if pause_ms > MIN_GAIN_MS:
-            self.long_pause_count += 1
+            self.earlier_long_pause_ended_at = -NEVER
+        elif self.last_ms > MIN_GAIN_MS:
+            self.earlier_long_pause_ended_at = self.resumed_at
         self.resumed_at = now
         self.last_ms = pause_ms

@@ -499,13 +499,13 @@ def test_old_pause_does_not_confirm_an_interruption():
 
 
 @pytest.mark.parametrize(("between_ms", "transfer"), [(25, None), (250, peer.TimeoutNow(peer.SLOW_CPU))])
-def test_leader_transfers_at_a_second_pause_once_its_rivals_could_notice_theirs(between_ms, transfer):
+def test_leader_transfers_at_a_second_pause_unless_both_are_one_disturbance(between_ms, transfer):
     peers = lead()
     peers.round_trip_ms = {}
-    for running_ms in (between_ms, 25):
-        pause(peers, 250)
-        result = peers.run(running_ms)
-    assert result == transfer
+    pause(peers, 250)
+    assert peers.run(between_ms) is None
+    pause(peers, 250)
+    assert peers.run(25) == transfer
 
 
 @pytest.mark.parametrize(("calm_ms", "transfer"), [(200, peer.TimeoutNow(peer.SLOW_CPU)), (500, None)])
@@ -523,8 +523,7 @@ def test_starvation_starts_at_the_first_of_a_series_of_pauses(calm_ms, transfer)
 def test_leader_on_a_busy_host_stays_after_one_long_pause():
     peers = lead()
     pause(peers, 110)
-    assert peers.run(4_000) is None
-    for _ in range(4):
+    for _ in range(15):
         pause(peers, 60)
         assert peers.run(200) is None
     pause(peers, 400)
@@ -546,9 +545,9 @@ def test_pauses_add_up_if_the_rivals_are_distant(pause_ms, round_trip_ms, pause_
     peers = lead({1: round_trip_ms, 3: round_trip_ms}, between_ms=round_trip_ms)
     assert peers.run(3_000) is None
     for _ in range(pause_count):
+        assert peers.run(25) is None
         pause(peers, pause_ms)
-        transfer = peers.run(25)
-    assert transfer == peer.TimeoutNow(peer.SLOW_CPU)
+    assert peers.run(25) == peer.TimeoutNow(peer.SLOW_CPU)
 
 
 def test_long_pauses_add_up_although_they_form_no_series():

@@ -2,7 +2,7 @@
 
 One ranking proves little: a link may stall once, and TCP restores the links of a follower at different times. The
 leader therefore leaves only when the evidence for one rival reaches the *confirmation time*, which is 3 s by default.
-Evidence grows with each reply of the rival, not with the clock, so a single stall cannot complete it.
+Evidence grows with each reply of the rival, not with the clock, so a single stall of a link cannot complete it.
 
     the rival                    its evidence grows    and outlasts a recovery for
     serves more voters           with its replies      no time
@@ -27,7 +27,7 @@ MAX_ROUNDS_PER_REPLY = 3
 QUORUM_SPEED_UP = 3
 """A leader that delays every write leaves this many times sooner than a leader that misses one voter."""
 DISTURBANCE_ROUNDS = 5
-"""Pauses within this time are a single disturbance. A rival that pauses too needs this long to notice that."""
+"""A shorter series of pauses is a single disturbance. If rivals pause too, their reports may not have arrived yet."""
 MEMORY_MS = 10_000
 """Outages within this time add up, so that a flapping link counts too. A leader that serves this long has helped."""
 
@@ -65,7 +65,8 @@ class Evidence:
 
     def add(self, observation: Observation, ranking: LeaderRanking, *, is_outage: bool) -> None:
         """Count the new replies of the rivals that outrank the leader, or the pause that the leader has just had."""
-        has_just_paused = observation.running_ms == 0 and observation.pause_ms > self._round_ms
+        # A shorter pause leaves time to read a reply in each round.
+        has_missed_round = observation.running_ms == 0 and observation.pause_ms > self._round_ms
         for rival_id in ranking.better_ids:
             replied_at = observation.replied_at[rival_id]
             commits_faster = ranking.commits_faster(rival_id)
@@ -73,7 +74,7 @@ class Evidence:
             # New evidence starts at this reply, because the time before a fault must not count against the leader.
             evidence = self._by_rival.setdefault(rival_id, _RivalEvidence(counted_until=replied_at))
 
-            if has_just_paused:
+            if has_missed_round:
                 added_ms = self._count_pause(evidence, observation, is_new=is_new)
             else:
                 added_ms = self._count_reply(evidence, replied_at)
@@ -104,7 +105,7 @@ class Evidence:
         # The pause may have started a round before the timer that it has delayed.
         pause_ms = observation.pause_ms + self._round_ms
         if is_new:
-            # One pause must not cost a term, however long it is.
+            # However long it is, a first pause counts like one reply, so that it alone does not cost a term.
             return min(pause_ms, self._max_ms_per_reply)
         return min(pause_ms, uncounted_ms)
 
@@ -112,11 +113,12 @@ class Evidence:
         """Whether the leader's process keeps pausing, as under a small CPU quota, and the rival's does not."""
         has_just_resumed = observation.running_ms == 0
         # If all nodes are starved, the rival's pauses are about as long.
-        is_pause_harmful = ranking.is_pause_clearly_slower(observation.pause_ms, rival_id)
-        has_paused_before = observation.long_pause_count > 1
+        is_clearly_longer = ranking.is_pause_clearly_longer(observation.pause_ms, rival_id)
+        # On a busy host, short pauses are common, and their series may never end.
+        has_long_pause_recurred = observation.earlier_long_pause_age_ms <= self._confirmation_ms
         # A series starts before the evidence does, because a ranking shows a starvation only after several pauses.
         is_series_lasting = observation.pause_series_ms >= self._disturbance_ms
-        return has_just_resumed and is_pause_harmful and has_paused_before and is_series_lasting
+        return has_just_resumed and is_clearly_longer and has_long_pause_recurred and is_series_lasting
 
     def is_conclusive(self, better_ids: Collection[int]) -> bool:
         """Whether one of the rivals that were just added has outranked the leader for the confirmation time."""

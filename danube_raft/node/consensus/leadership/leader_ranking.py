@@ -243,7 +243,7 @@ class LeaderRanking:
                     return True
         return False
 
-    def is_pause_clearly_slower(self, pause_ms: int, rival_id: int) -> bool:
+    def is_pause_clearly_longer(self, pause_ms: int, rival_id: int) -> bool:
         """Whether a pause of the leader clearly exceeds a rival's commit latency, which covers the rival's pauses."""
         return self._is_clearly_slower(pause_ms, self.rival_commit_ms[rival_id])
 

@@ -62,8 +62,8 @@ class Observation(NamedTuple):
     """The length of that pause."""
     pause_series_ms: int
     """The time since the start of the series to which that pause belongs (`pauses.py`)."""
-    long_pause_count: int
-    """The long pauses of that series."""
+    earlier_long_pause_age_ms: int
+    """The time since an earlier long pause of that series has ended."""
 
 
 class Observer:
@@ -133,7 +133,7 @@ class Observer:
             running_ms=now - state.pauses.resumed_at,
             pause_ms=state.pauses.last_ms,
             pause_series_ms=now - state.pauses.series_started_at,
-            long_pause_count=state.pauses.long_pause_count,
+            earlier_long_pause_age_ms=now - state.pauses.earlier_long_pause_ended_at,
         )
 
     def _find_valid_reply(self, history: PingHistory, now: int) -> VoterState | None:

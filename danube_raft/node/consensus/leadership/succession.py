@@ -161,7 +161,7 @@ class Succession(Collaborator):
         if outranked_ms < backoff.choose_wait_ms(observation, ranking, is_outage=has_outage):
             return False
 
-        # Evidence grows only with new replies. Urgent pings bring them sooner, and soon displace a single late reply.
+        # Evidence grows with new replies. Urgent pings bring them sooner, and soon displace a single late reply.
         self._pinger.mark_urgent(now)
         evidence.add(observation, ranking, is_outage=has_outage)
         return evidence.is_conclusive(ranking.better_ids)
