@@ -72,6 +72,35 @@ def test_django_works_under_gunicorn_with_gevent(danube_node, danube_store, tmp_
     check_django_under_gunicorn(sys.executable, tmp_path, danube_store, danube_node.endpoint, mode)
 
 
+FORK_SCRIPT = """
+import os
+import gevent, zmq
+from danube_raft.client.runtime.greenlet_wait import GreenletPoller
+
+reader, writer = os.pipe()
+poller = GreenletPoller(should_yield=lambda: True)
+poller.register(reader, zmq.POLLIN)
+waiter = gevent.spawn(poller.poll)
+gevent.idle()
+
+child = os.fork()
+if child == 0:
+    os.write(writer, b"x")
+    # This greenlet starts to wait later, so the copied one has had its turn when it returns.
+    gevent.spawn(gevent.socket.wait_read, reader).get()
+    gevent.idle()
+    os._exit(waiter.ready())
+_, status = os.waitpid(child, 0)
+print(status, len(waiter.get()))
+"""
+
+
+@pytest.mark.process
+def test_greenlet_that_waits_during_a_fork_resumes_only_in_the_parent():
+    process = run_command(sys.executable, "-c", PATCH_LINE + FORK_SCRIPT)
+    assert (process.stdout, process.stderr) == ("0 1\n", "")
+
+
 CALLBACK_SCRIPT = """
 import gc, logging, os, resource, sys
 import gevent, gevent.event, psutil
