@@ -39,7 +39,7 @@ credentials = pytest.mark.parametrize("sender", [ACCESS_KEY, CERTIFICATE], ids=[
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [pytest.param("0.3.0", marks=pytest.mark.nightly), "0.9.0"])
+@pytest.mark.parametrize("version", [pytest.param("0.3.0", marks=pytest.mark.nightly), "0.10.0"])
 def test_released_levels_apply_a_log_as_the_release_does(version):
     """The newest release covers every released level."""
     release = load_release(version)
