@@ -9,7 +9,7 @@ import json
 import pytest
 
 from tests.support.compatibility.breaking_changes import find_breaking_changes
-from tests.support.compatibility.compatibility_fixtures import FIXTURES_DIR, released_versions
+from tests.support.compatibility.compatibility_fixtures import CURRENT_FIXTURE, FIXTURES_DIR, released_versions
 from tests.support.compatibility.surface import format_surface, surface
 
 RELEASED_SURFACE = {
@@ -38,6 +38,13 @@ def test_public_api_of_each_release_is_preserved(release, current_surface):
     breaking_changes = find_breaking_changes(release, released_surface, current_surface)
     if breaking_changes:
         pytest.fail("\n".join(breaking_changes), pytrace=False)
+
+
+def test_newest_fixture_has_the_current_public_api(current_surface):
+    """A name that is released without being recorded could be removed unnoticed."""
+    recorded_surface = json.loads((CURRENT_FIXTURE / "surface.json").read_text())
+    for group, items in current_surface.items():
+        assert items == recorded_surface.get(group), "run `scripts/record NEXT_RELEASE`"
 
 
 def test_recorded_public_api_covers_every_kind_of_item(current_surface):
