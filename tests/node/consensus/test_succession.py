@@ -335,6 +335,37 @@ def test_backoff_applies_after_a_failed_transfer():
     assert peers.run(2_000)
 
 
+def test_leader_that_serves_no_voter_in_time_steps_down_if_its_transfer_fails(caplog):
+    caplog.set_level("INFO")
+    peers = lead({1: 300, 3: 300})
+    peers.mtu_ids = (1, 3)
+    assert peers.run(3_000) == peer.TimeoutNow(peer.SLOW_NETWORK)
+    assert run_ignoring_transfers(peers, 1_500) == "follower"
+    peers.node.follow(3, peers.node.term + 1)
+    assert "its network delays or loses packets, and its leadership transfer did not complete" in caplog.text
+
+
+@pytest.mark.parametrize("round_trip_ms", [{1: 300, 3: 300}, {1: 300}], ids=["slow_links", "slow_and_cut_link"])
+def test_slow_leader_that_still_commits_stays_if_its_transfer_fails(round_trip_ms):
+    peers = lead(round_trip_ms)
+    assert peers.run(3_000) == peer.TimeoutNow(peer.SLOW_NETWORK)
+    assert run_ignoring_transfers(peers, 10_000) == "leader"
+
+
+def test_overloaded_leader_stays_if_its_transfer_fails():
+    peers = lead(reply_fields={"write_wait_ms": 1_500})
+    assert peers.run(24_000) == peer.TimeoutNow(peer.SLOW_NETWORK)
+    assert run_ignoring_transfers(peers, 4_000) == "leader"
+
+
+def test_slow_leader_stays_if_its_transfer_fails_because_the_rivals_have_lost_their_link():
+    peers = lead({1: 300, 3: 300})
+    peers.mtu_ids = (1, 3)
+    assert peers.run(3_000) == peer.TimeoutNow(peer.SLOW_NETWORK)
+    peers.between_ms = UNREACHABLE_MS
+    assert run_ignoring_transfers(peers, 4_000) == "leader"
+
+
 def test_stalled_leader_resends_a_lost_timeout_now():
     peers = lead()
     stall_disk(peers)

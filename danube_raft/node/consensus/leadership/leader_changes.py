@@ -224,9 +224,11 @@ class LeaderChanges(Collaborator):
         if 2 * len(unreachable_ids) >= len(voters):
             return " and ".join(self._describe_unreachable_node(voter_id, now) for voter_id in unreachable_ids)
 
-        if core.term == self._term:
-            return "a quorum did not respond to its heartbeats in time"
-        return "other nodes started a newer term"
+        if core.term != self._term:
+            return "other nodes started a newer term"
+        if core.leadership.recent_transfer_cause == peer.SLOW_NETWORK:
+            return "its network delays or loses packets, and its leadership transfer did not complete"
+        return "a quorum did not respond to its heartbeats in time"
 
     def _explain_leader_loss(self, now: int) -> str:
         """Explain why this node stopped following its leader."""

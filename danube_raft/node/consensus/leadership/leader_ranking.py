@@ -90,6 +90,18 @@ def is_outage(observation: Observation, ranking: LeaderRanking, config: Config) 
     return ranking.has_outage(limit_ms=config.election_min_ms + observation.queueing_ms)
 
 
+def is_total_outage(observation: Observation, ranking: LeaderRanking, config: Config) -> bool:
+    """Whether an outage delays the writes at all voters, and some rival would commit them clearly faster.
+
+    Only then is an election no worse than a slow leader, although it blocks all writes for an election timeout.
+    """
+    if not is_outage(observation, ranking, config):
+        return False
+    if not any(ranking.commits_faster(rival_id) for rival_id in ranking.better_ids):
+        return False
+    return ranking.leader_commit_ms > config.election_min_ms + observation.queueing_ms
+
+
 class LeaderRanking:
     """Compares the rivals in `states` with the leader, whose own state is there too. The result is `better_ids`.
 

@@ -11,6 +11,7 @@ Several times per second, a leader takes four steps. A *rival* is another voter,
 
 A leader whose disk is nearly full leaves too. Safety does not depend on this package, because a transfer is an ordinary
 election. It needs only small messages to and from one voter, and without those, CheckQuorum removes the leader.
+If a transfer times out, the leader steps down only if its disk is frozen, or its network delays every write too long.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from typing import NamedTuple
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.leadership.backoff import MIN_BACKOFF_MS, Backoff
 from danube_raft.node.consensus.leadership.evidence import Evidence
-from danube_raft.node.consensus.leadership.leader_ranking import LeaderRanking, is_outage, rank_voters
+from danube_raft.node.consensus.leadership.leader_ranking import LeaderRanking, is_outage, is_total_outage, rank_voters
 from danube_raft.node.consensus.leadership.observation import Observation, Observer
 from danube_raft.node.consensus.leadership.transfer import transfer_to_best_rival
 from danube_raft.node.consensus.pings.pinger import Pinger
@@ -138,6 +139,12 @@ class Succession(Collaborator):
             return
 
         ranking = rank_voters(observation, self._state.config)
+
+        # A lossy link may delay TimeoutNow for many seconds, while the heartbeats on another link prevent an election.
+        has_transfer_timed_out = core.leadership.recent_transfer_cause == peer.SLOW_NETWORK
+        if has_transfer_timed_out and is_total_outage(observation, ranking, self._state.config):
+            core.step_down(now)
+            return
 
         if not self._weigh_evidence(backoff, evidence, observation, ranking):
             return
