@@ -69,8 +69,9 @@ def test_healthy_nodes_serve_when_faults_heal_and_hit_the_next_leader(seed):
     _assert_passes("repeated", seed)
 
 
-@pytest.mark.parametrize("seed", series([0, 6], long=5 * ENUMERATED_COUNTS["sequences"]))
+@pytest.mark.parametrize("seed", series([0, 6], long=60 * ENUMERATED_COUNTS["sequences"]))
 def test_healthy_nodes_serve_whatever_the_load_and_the_earlier_faults(seed):
+    """With 60 seeds per sequence, the long series finds a failure of one run in 20 with a probability of 95 %."""
     _assert_passes("sequences", seed)
 
 

@@ -78,16 +78,21 @@ def run_series(series, seeds, should_print_trace):
 
 
 def _report(outcomes):
-    counts, recovery_times_ms = Counter(), []
+    counts, recoveries = Counter(), []
     for outcome in outcomes:
         counts.update(combinations=1, elections=outcome.elections, failures=int(bool(outcome.failure)))
-        recovery_times_ms += [recovery.milliseconds for recovery in outcome.recoveries if recovery.was_leader_sick]
+        recoveries += [recovery for recovery in outcome.recoveries if recovery.was_leader_sick]
         if outcome.figures:
             print_line(outcome.figures)
         if outcome.failure:
             print_line(outcome.failure)
     print_line(f"{counts['combinations']} combinations, {counts['elections']} elections, {counts['failures']} failed")
-    if recovery_times_ms:
+    if overload_times_ms := [recovery.milliseconds for recovery in recoveries if recovery.resembles_overload]:
+        print_line(
+            f"{len(overload_times_ms)} recoveries from faults that resemble an overload: "
+            f"median {median_high(overload_times_ms) / 1000:.1f} s, worst {max(overload_times_ms) / 1000:.1f} s"
+        )
+    if recovery_times_ms := [recovery.milliseconds for recovery in recoveries if not recovery.resembles_overload]:
         median_ms = median_high(recovery_times_ms)
         print_line(
             f"{len(recovery_times_ms)} recoveries from faults of the leader: median {median_ms / 1000:.1f} s, "

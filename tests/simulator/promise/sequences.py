@@ -21,11 +21,13 @@ SEQUENCES = {
 HEAVY_PUT_BYTES = MB * PUT_INTERVAL_MS // 1_000 // 2
 """Two voters then receive 1 MB/s."""
 OVERLOAD_RECOVERY_LIMIT_MS = 30_000
+"""The limit for a fault that the leader's own traffic may explain. A sequence with such a fault returns it."""
 
 
 class SequenceSimulation(PromiseSimulation):
     def __init__(self, seed, print_trace_line=None):
         self._sequence, voter_count = list(SEQUENCES.items())[seed % len(SEQUENCES)]
+        self._round_number = seed // len(SEQUENCES)
         super().__init__(seed, Combination(voter_count, 0, ()), print_trace_line)
 
     def run(self):
@@ -37,12 +39,16 @@ class SequenceSimulation(PromiseSimulation):
         started_at = self.schedule.now
         self._run_for(limit_ms * MS)
         self._require_service(self.schedule.now, self.schedule.now + USUAL_OBSERVATION_MS * MS)
-        self.recoveries.append(Recovery(self._measure_recovery_ms(started_at), was_leader_sick=True))
+        recovery_ms = self._measure_recovery_ms(started_at)
+        resembles_overload = limit_ms == OVERLOAD_RECOVERY_LIMIT_MS
+        self.recoveries.append(Recovery(recovery_ms, was_leader_sick=True, resembles_overload=resembles_overload))
 
     def _uplink_narrows(self):
+        """The leader may see no drop in its traffic, because the load varies, and its send queues take the excess."""
         self._load(HEAVY_PUT_BYTES)
         self._run_for(4 * SECOND)
         self._network.add_bottleneck(self._leader_paths(ends=(0,)), 10 * MBIT_PER_S)
+        return OVERLOAD_RECOVERY_LIMIT_MS
 
     def _downlink_narrows(self):
         self._load(HEAVY_PUT_BYTES)
@@ -70,16 +76,21 @@ class SequenceSimulation(PromiseSimulation):
         self._impair_leader(delay_us=700 * MS)
 
     def _lagging_voter_in_the_fast_quorum(self):
-        """The leader's pings reach two voters quickly, but one of them needs minutes to catch up."""
+        """The leader's pings reach two voters quickly, but one of them needs minutes to catch up.
+
+        If the other two links become slow soon after the burst, the queue of a full link could explain their delay.
+        """
+        is_burst_recent = self._round_number % 2 == 1
         lagging, _, *distant_nodes = self._healthy_voters
         self._load(USUAL_PUT_BYTES, lagging)
         lagging.crash()
         self._write_burst(8 * MB)
         self._network.add_bottleneck([pair for pair in self._network.paths if pair[1] == lagging.node_id], 100 * KB)
         lagging.boot()
-        self._run_for(4 * SECOND)
+        self._run_for(4 * SECOND if is_burst_recent else 8 * SECOND)
         for node in distant_nodes:
             self._network.paths[self._leader.node_id, node.node_id].delay_us = 900 * MS
+        return OVERLOAD_RECOVERY_LIMIT_MS if is_burst_recent else RECOVERY_LIMIT_MS
 
     def _flapping_link(self):
         pair = self._rng.choice(self._leader_paths(ends=(0,)))

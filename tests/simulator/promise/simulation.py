@@ -37,6 +37,8 @@ class Recovery(NamedTuple):
 
     milliseconds: int
     was_leader_sick: bool
+    resembles_overload: bool = False
+    """The leader may then wait on purpose, so the limit for the median does not apply."""
 
 
 class PromiseSimulation(SteadyScenario):
