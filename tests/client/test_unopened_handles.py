@@ -5,10 +5,12 @@ The tables cover every handle that a store returns and every public member, so a
 
 import asyncio
 import inspect
+import logging
 import operator
 import re
 import threading
 from contextlib import asynccontextmanager
+from unittest import mock
 
 import pytest
 
@@ -49,7 +51,7 @@ MEMBERS = {
     "campaign": LOCK_MEMBERS,
 }
 ARGUMENTS = {"add_listener": (id,), "get": ("/m/a",), "wait": (1_000, 0)}
-MIRROR_OPERATORS = [len, bool, list, dict, operator.itemgetter("/m/a"), lambda mirror: "/m/a" in mirror]
+MIRROR_OPERATORS = [list, dict, operator.itemgetter("/m/a"), lambda mirror: "/m/a" in mirror]
 OPERATORS = {"Connection": [], "Mirror": MIRROR_OPERATORS}
 LEASE_OPERATORS = [int, operator.index]
 
@@ -94,7 +96,7 @@ async def use_member(handle, name):
     return list(result) if name == "keys" else result
 
 
-async def check_unopened(handle, kind, *, has_open_failed=False):
+async def check_unopened(handle, kind):
     for name, expected in MEMBERS[kind].items():
         if expected is RAISES:
             with raises_how_to_open():
@@ -102,12 +104,22 @@ async def check_unopened(handle, kind, *, has_open_failed=False):
         else:
             assert await use_member(handle, name) == expected, name
     for apply_operator in OPERATORS.get(kind, LEASE_OPERATORS):
-        if apply_operator is bool and has_open_failed:
-            assert not handle, "`if mirror: mirror.close()` must not replace the error of `open`"
-            continue
         with raises_how_to_open():
             apply_operator(handle)
     assert type(handle).__name__ in repr(handle)
+
+
+def check_looks_empty(mirror):
+    """Check the uses that read no keys."""
+    assert (len(mirror), bool(mirror)) == (0, False)
+    assert mirror == {}
+    assert [None, {"/m/a": 1}, mirror].index(mirror) == 2
+    assert logging.LogRecord("", logging.INFO, "", 0, "%s", (mirror,), None).getMessage() == repr(mirror)
+
+
+def check_reads_as_empty(mirror):
+    check_looks_empty(mirror)
+    assert (dict(mirror), mirror.children(), mirror.get("/m/a"), mirror.state) == ({}, [], None, State.LOST)
 
 
 @pytest.fixture(params=[MetadataStore, AsyncMetadataStore])
@@ -164,14 +176,49 @@ async def test_opening_or_failed_handle_gives_no_wrong_result(open_client, node,
         assert await call(has_started.wait, LIMIT_S)
         if kind == "Mirror":
             # An application may poll a mirror that another task opens.
-            assert (dict(handle), handle.state) == ({}, State.LOST)
+            check_reads_as_empty(handle)
         else:
             await check_unopened(handle, kind)
 
         may_fail.set()
         with pytest.raises(errors.NoConnection):
             await opening
-        await check_unopened(handle, kind, has_open_failed=kind == "Mirror")
+        if kind == "Mirror":
+            check_reads_as_empty(handle)
+            await close(handle)
+            assert not handle, "`if mirror: mirror.close()` must not replace the error of `open`"
+        else:
+            await check_unopened(handle, kind)
+
+
+async def test_unopened_mirror_can_be_logged_and_compared(open_client, node):
+    async with open_client(node.endpoint) as store:
+        mirror = store.mirror("/m/")
+        check_looks_empty(mirror)
+        assert mirror == store.mirror("/other/")
+        await check_unopened(mirror, "Mirror")
+
+
+async def test_mirror_can_be_polled_before_its_opening_task_starts(open_client, danube_node):
+    async with open_client(danube_node.endpoint) as store:
+        await call(store.put, "/m/a", 1)
+        mirror = store.mirror("/m/")
+        is_async = isinstance(store, AsyncMetadataStore)
+        opening = asyncio.create_task(mirror.open() if is_async else asyncio.to_thread(mirror.open))
+        check_reads_as_empty(mirror)
+        await opening
+        assert mirror == {"/m/a": await call(store.get, "/m/a")}
+        assert mirror != store.mirror("/m/")
+        await close(mirror)
+
+
+@pytest.mark.parametrize("mirror_type", [danube_raft.Mirror, danube_raft.AsyncMirror])
+async def test_open_of_a_mirror_can_be_mocked(mirror_type):
+    mirror = mock.create_autospec(mirror_type, instance=True)
+    is_async = mirror_type is danube_raft.AsyncMirror
+    assert (await mirror.open() if is_async else mirror.open()) is mirror.open.return_value
+    with mock.patch.object(mirror_type, "open") as patched_open:
+        assert isinstance(patched_open, mock.AsyncMock) == is_async
 
 
 async def test_unopened_lease_is_rejected_wherever_it_is_passed(open_client, danube_node):
@@ -219,7 +266,7 @@ async def test_mirror_whose_first_call_failed_starts_anew(open_client, danube_no
         mirror = store.mirror("/m/", on_change=on_change)
         with pytest.raises(errors.InvalidArgument):
             await call(mirror.open)
-        await check_unopened(mirror, "Mirror", has_open_failed=True)
+        assert (list(mirror), mirror.state) == (["/m/a"], State.LOST)
         await call(mirror.open)
         assert (len(mirror), keys_by_call) == (1, 2 * [["/m/a"]])
         await close(mirror)

@@ -15,9 +15,11 @@ them:
   other work in that loop.
 
 When a mirror fails or is closed, it drops its contents and every read raises the cause, because stale records would be
-mistaken for current ones. This also applies in a forked process, where no task updates the contents. Reads also
-raise until the mirror is opened, because the prefix would seem to be empty forever. While it opens, it is empty, and
-another thread or task may poll it.
+mistaken for current ones. This also applies in a forked process, where no task updates the contents.
+
+A read of keys also raises if the application has never called `open`, because the prefix would seem to be empty
+forever. The length, the truth value and comparisons do not, because libraries such as `logging` use them on any
+mapping. From the call of `open` until the first listing, the mirror is empty, and another thread or task may poll it.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ from collections.abc import (
 from dataclasses import replace
 from functools import partial
 from itertools import chain, takewhile
+from types import FunctionType
 from typing import Any
 from weakref import ref
 
@@ -53,7 +56,9 @@ from danube_raft.wire.permissions import children_prefix
 class MirrorContents:
     """The records below a prefix, as of `revision`."""
 
-    def __init__(self, prefix: str | bytes, max_bytes: int, builds_events: bool = True, is_opened: bool = True) -> None:
+    def __init__(
+        self, prefix: str | bytes, max_bytes: int, builds_events: bool = True, needs_open: bool = False
+    ) -> None:
         self.prefix = prefix
         self.max_bytes = max_bytes
         self.builds_events = builds_events
@@ -70,10 +75,10 @@ class MirrorContents:
         self.size_bytes = 0
         """Approximate memory usage of the records."""
 
-        self.is_opened = is_opened
-        """Whether `open` is in progress, or has succeeded."""
+        self.needs_open = needs_open
+        """Whether the application has yet to call `open`."""
         self.has_open_failed = False
-        """Whether any call of `open` has failed."""
+        """Whether the latest call of `open` has failed."""
         self.error: DanubeRaftError | None = None
         """The error that stopped the mirror."""
         _LIVE_CONTENTS_REFS.add(ref(self, _LIVE_CONTENTS_REFS.discard))
@@ -159,11 +164,11 @@ class MirrorContents:
             self.records.pop(key, None)
             self.keys.discard(key)
 
-    def unload(self) -> None:
-        """Return to the state before `open`, which has failed."""
-        self.has_open_failed = True
-        self.is_opened = False
-        # A reader may still be using the old containers. It checks `is_opened` afterwards.
+    def start_opening(self) -> None:
+        """Drop any listing of a failed `open`, so that the first call of `on_change` receives all keys."""
+        self.needs_open = False
+        self.has_open_failed = False
+        # A reader may still be using the old containers.
         self.records = {}
         self.keys = SortedList()
         self.count = 0
@@ -192,9 +197,9 @@ class MirrorContents:
             raise type(self.error)(self.error.message, self.error.details) from self.error.__cause__
 
     def raise_if_unreadable(self) -> None:
-        """Raise the error that stopped the mirror, or Rejected if the mirror has not been opened."""
+        """Raise the error that stopped the mirror, or Rejected if `open` was never called."""
         self.raise_if_failed()
-        if not self.is_opened:
+        if self.needs_open:
             raise Rejected(self.describe_not_open())
 
     def describe_not_open(self) -> str:
@@ -233,7 +238,35 @@ def memory_limit_error(prefix: str | bytes, max_bytes: int) -> RequestTooLarge:
     )
 
 
-class MirrorMapping(Mapping[str, Record]):
+class OpenMethod:
+    """A mirror's `open` method, which counts as called as soon as the application looks it up.
+
+    After `create_task(mirror.open())` or `Thread(target=mirror.open).start()`, the application may poll the mirror
+    before the method's first line has run. A wrapper function would miss the thread, and would be no coroutine
+    function. To `inspect` and `unittest.mock`, this descriptor appears as the function itself.
+    """
+
+    def __init__(self, function: FunctionType) -> None:
+        self._function = function
+        self.__doc__ = function.__doc__
+
+    def __get__(self, mirror: MirrorMapping | None, owner: type | None = None) -> object:
+        if mirror is not None:
+            mirror._contents.needs_open = False  # noqa: SLF001 -- internal to this module
+        return self._function.__get__(mirror, owner)
+
+    def __call__(self, mirror: MirrorMapping) -> object:
+        return self._function(mirror)
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._function, name)
+
+    @property  # type: ignore[misc]  # read-only, unlike the attribute of `object`
+    def __class__(self) -> type:
+        return FunctionType
+
+
+class MirrorMapping(Mapping[str, Record]):  # noqa: PLW1641 -- a mapping is not hashable
     """The read interface of both mirror classes: a read-only mapping in key order."""
 
     def __init__(self, contents: MirrorContents) -> None:
@@ -248,14 +281,20 @@ class MirrorMapping(Mapping[str, Record]):
 
     def __len__(self) -> int:
         count = self._contents.lock.run(lambda: self._contents.count)
-        self._contents.raise_if_unreadable()
+        self._contents.raise_if_failed()
         return count
 
     def __bool__(self) -> bool:
         # An error from a cleanup such as `if mirror: mirror.close()` would replace the error of `open`.
-        if self._contents.has_open_failed and not self._contents.is_opened:
+        if self._contents.has_open_failed and self._contents.error is not None:
             return False
         return len(self) > 0
+
+    def __eq__(self, other: object) -> bool:
+        # A search in a list of mirrors compares them, and must not read the keys of an unopened mirror.
+        if isinstance(other, Mapping) and 0 in (len(self), len(other)):
+            return len(self) == len(other)
+        return super().__eq__(other)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.copy())

@@ -30,7 +30,20 @@ PYTHON_TESTS = (
 )
 TEST_REWRITES = {r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n"}
 """Patterns and replacements for the release's tests, which forbid new public names, and may use internal modules."""
-EXCEPTIONS = {}
+EXCEPTIONS = {
+    ("0.10.0", "python"): dict.fromkeys(
+        (
+            f"tests/client/test_unopened_handles.py::{name}"
+            for client in ("MetadataStore", "AsyncMetadataStore")
+            for name in (
+                f"test_never_opened_handle_gives_no_wrong_result[{client}-Mirror]",
+                f"test_opening_or_failed_handle_gives_no_wrong_result[{client}-Mirror]",
+                f"test_mirror_whose_first_call_failed_starts_anew[{client}]",
+            )
+        ),
+        "it requires errors from a mirror that is not open, which break the programs of 0.9.0",
+    ),
+}
 """By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,
 or the path of a Python file."""
 
