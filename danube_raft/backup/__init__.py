@@ -9,7 +9,6 @@ Where to start:
     snapshot_poll.py  requests a snapshot from a node, and waits for it
     transfer.py       stores a snapshot as a verified backup
     volume.py         the disk space that backups may use
-    integrity.py      whether a stored backup is still intact
     retention.py      deletes old backups, and checks that they are gone
     encryption.py     the age format
 

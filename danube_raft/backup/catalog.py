@@ -6,14 +6,9 @@
 
 A backup that is dated in the future was named by a wrong clock, so its age is unknown. It ranks below all other
 backups: it is not the latest, and retention deletes it first. It is not deleted outright, because the wrong clock may
-be the reader's own.
+be the reader's own. Whatever the clocks say, retention keeps the new backup and never leaves fewer than `keep_count`.
 
-Whatever the clocks say, retention keeps the new backup, and
-
-    intact backups afterwards >= min(intact backups before, keep_count)
-
-An intact or unverified backup therefore expires only if `keep_count` intact backups rank above it. A corrupt backup
-expires as soon as `keep_count` intact or later corrupt backups remain, so that it takes no additional space.
+Retention goes by names alone. A backup that the node cannot read, or that has changed, counts like any other.
 
 This module does no I/O and reads no clock.
 """
@@ -22,7 +17,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import NamedTuple
@@ -82,33 +77,16 @@ def find_backups(files: Iterable[StoredFile], now: float, cluster_id: int | None
     return sorted(backups, key=lambda backup: (not backup.is_future_dated, backup.started_at, backup.name))
 
 
-def find_retention_candidates(files: Iterable[StoredFile], now: float, cluster_id: int, newest_name: str) -> list[str]:
-    """Return the backups that retention counts and may delete, ranked so that `newest_name` comes last.
+def find_expired_names(
+    files: Sequence[StoredFile], now: float, cluster_id: int, new_name: str, keep_count: int
+) -> list[str]:
+    """Return the files of this cluster that retention deletes, if `new_name` is the newest backup.
 
-    It ignores backups that rank above `newest_name`. Concurrent writers could otherwise delete each other's backups.
+    Only backups that rank below `new_name` expire. Concurrent writers could otherwise delete each other's new backups.
     """
     names = [backup.name for backup in find_backups(files, now, cluster_id)]
-    return names[: names.index(newest_name) + 1] if newest_name in names else []
-
-
-def find_expired_names(
-    files: Sequence[StoredFile],
-    now: float,
-    cluster_id: int,
-    newest_name: str,
-    keep_count: int,
-    is_intact_by_name: Mapping[str, bool | None],
-) -> list[str]:
-    """Return the files of this cluster that retention deletes. A backup is unverified if it has no verdict, or None."""
-    names = find_retention_candidates(files, now, cluster_id, newest_name)
-    intact_names = [name for name in names if is_intact_by_name.get(name)]
-    corrupt_names = [name for name in names if is_intact_by_name.get(name) is False]
-    if len(intact_names) >= keep_count:
-        superseded_names = names[: names.index(intact_names[-keep_count])]
-        surplus_names = list(dict.fromkeys(corrupt_names + superseded_names))
-    else:
-        surplus_names = corrupt_names[: len(intact_names) - keep_count]
-    assert len(set(intact_names) - set(surplus_names)) >= min(len(intact_names), keep_count)
+    older_names = names[: names.index(new_name)] if new_name in names else []
+    surplus_count = max(0, len(older_names) + 1 - keep_count)
 
     unfinished_pattern = re.compile(rf"{NAME_PREFIX}{cluster_id}-node-\d+{re.escape(TEMP_SUFFIX)}")
     abandoned_names = [
@@ -116,4 +94,4 @@ def find_expired_names(
         for file in files
         if unfinished_pattern.fullmatch(file.name) and file.modified_at < now - ABANDONED_FILE_AGE_S
     ]
-    return surplus_names + abandoned_names
+    return older_names[:surplus_count] + abandoned_names

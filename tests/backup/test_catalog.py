@@ -22,10 +22,6 @@ FOREIGN_NAMES = (
 )
 
 
-def all_intact(files):
-    return {file.name: True for file in files}
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", series(20, long=1_000))
 def test_retention_and_latest_match_model_with_wrong_clocks(seed):
@@ -42,7 +38,7 @@ def test_retention_and_latest_match_model_with_wrong_clocks(seed):
         name = backup_name(CLUSTER, now, is_encrypted=rng.random() < 0.5)
         files[name], dates[name] = StoredFile(name, 1, true_time), now
         listing = rng.sample(list(files.values()), len(files))
-        expired = find_expired_names(listing, now, CLUSTER, name, keep_count, all_intact(listing))
+        expired = find_expired_names(listing, now, CLUSTER, name, keep_count)
 
         newest_first = sorted(dates.keys() - {name}, key=lambda other: (dates[other], other), reverse=True)
         plausible = [other for other in newest_first if dates[other] <= now + catalog.CLOCK_TOLERANCE_S]
@@ -61,21 +57,17 @@ def test_future_dated_backup_is_not_latest_and_expires_first():
     future, old, new = (backup_name(CLUSTER, START + offset) for offset in (YEAR, -HOUR, 0))
     files = [StoredFile(name, 1, START) for name in (future, old, new)]
     assert [backup.name for backup in find_backups(files, START)] == [future, old, new]
-    assert find_expired_names(files, START, CLUSTER, new, 2, all_intact(files)) == [future]
+    assert find_expired_names(files, START, CLUSTER, new, 2) == [future]
 
 
 @pytest.mark.parametrize("keep_count", [1, 2])
 def test_concurrent_writers_never_delete_the_latest_backup(keep_count):
     names = [backup_name(CLUSTER, START - age_s) for age_s in (HOUR, 2, 1, 0)]
     files = [StoredFile(name, 1, START) for name in names]
-    expired = {
-        name
-        for new in names[1:]
-        for name in find_expired_names(files, START, CLUSTER, new, keep_count, all_intact(files))
-    }
+    expired = {name for new in names[1:] for name in find_expired_names(files, START, CLUSTER, new, keep_count)}
     assert sorted(expired) == names[:-keep_count]
 
 
 def test_retention_deletes_no_backup_if_new_backup_is_gone():
     files = [StoredFile(backup_name(CLUSTER, START - HOUR), 1, START)]
-    assert find_expired_names(files, START, CLUSTER, backup_name(CLUSTER, START), 1, all_intact(files)) == []
+    assert find_expired_names(files, START, CLUSTER, backup_name(CLUSTER, START), 1) == []

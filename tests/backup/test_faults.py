@@ -20,7 +20,6 @@ from tests.support.suite.seeds import series
 URL, NAME, TEMPORARY_NAME = f"s3://{BUCKET}/p", backup_name(7, 0), "danube-raft-7-node-1.tmp"
 FOREIGN_NAMES = ("", "/notes.txt", "./a", "../a", ".", "..", "a//b", "a\x01", "danube-raft-\n", "%41+ &", f"{NAME}/")
 FOREIGN_OBJECTS = {f"p/{name}": b"foreign" for name in (*FOREIGN_NAMES, f"/{NAME}", f"{NAME}\x01", backup_name(8, 0))}
-ALL_INTACT = {backup_name(7, started_at): True for started_at in range(40)}
 
 
 @pytest.fixture(autouse=True)
@@ -69,7 +68,7 @@ def run_model(rng, location, read_files, step_count):
         own_names = {backup_name(7, started_at) for started_at in range(step_count)}
         expired_names = set(sorted(other for other in own_names & after.keys() if other <= name)[:-2])
         try:
-            delete_expired_files(location, 7, name, 2, ALL_INTACT)
+            delete_expired_files(location, 7, name, 2)
         except DanubeRaftError:
             pass
         else:
@@ -183,7 +182,7 @@ def test_backups_need_no_copy_bulk_delete_or_checksum_setting(mock_s3, checksums
     mock_s3.checksums, mock_s3.choose_fault = checksums, operations.add
     for name in (NAME, NAME, backup_name(7, 1)):
         store([b"new"], name)
-    delete_expired_files(S3Prefix(URL), 7, name, 1, ALL_INTACT)
+    delete_expired_files(S3Prefix(URL), 7, name, 1)
     assert mock_s3.objects == {f"p/{name}": b"new"}
     assert not operations & {"copy", "bulk_delete"}
 
@@ -236,7 +235,7 @@ def check_backups_and_retention(server):
     server.objects["p/folder/a"] = b"foreign"
     for name in (NAME, NAME, backup_name(7, 1)):
         store([b"new"], name)
-    delete_expired_files(S3Prefix(URL), 7, name, 1, ALL_INTACT)
+    delete_expired_files(S3Prefix(URL), 7, name, 1)
     assert server.objects == {f"p/{name}": b"new", "p/folder/a": b"foreign"}
     assert S3Prefix(URL).list_names() == [name, "folder/"]
 
@@ -268,7 +267,7 @@ def test_retention_reports_one_failed_delete_and_continues(mock_s3, fault):
     mock_s3.objects |= {f"p/{backup_name(7, started_at)}": b"x" for started_at in range(3)}
     fail_once(mock_s3, "delete", fault)
     with pytest.raises(DanubeRaftError, match=NAME):
-        delete_expired_files(S3Prefix(URL), 7, backup_name(7, 2), 1, ALL_INTACT)
+        delete_expired_files(S3Prefix(URL), 7, backup_name(7, 2), 1)
     assert sorted(mock_s3.objects) == [f"p/{NAME}", f"p/{backup_name(7, 2)}"]
 
 
@@ -276,7 +275,7 @@ def test_retention_reports_one_failed_delete_and_continues(mock_s3, fault):
 def test_retention_fails_if_listing_lacks_the_new_backup(mock_s3):
     mock_s3.objects[f"p/{NAME}"] = b"old"
     with pytest.raises(DanubeRaftError, match="lacks the new backup"):
-        delete_expired_files(S3Prefix(URL), 7, backup_name(7, 1), 1, ALL_INTACT)
+        delete_expired_files(S3Prefix(URL), 7, backup_name(7, 1), 1)
     assert mock_s3.objects == {f"p/{NAME}": b"old"}
 
 

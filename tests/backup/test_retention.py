@@ -1,164 +1,155 @@
-"""Retention against a model: several nodes share a location, whose plain and encrypted backups are damaged at random.
+"""The scheduler's retention against a model: nodes share a location, restart, and fail to back up for long periods.
 
-intact backups after retention >= min(intact backups before, backup_keep)
+A failed backup deletes none of the newest `backup_keep` good backups, and retention reads no backup.
 """
 
 import hashlib
-import io
-import os
 import random
-from contextlib import suppress
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
-from pyrage import x25519
 
 from danube_raft.backup import s3 as s3_module
 from danube_raft.backup.catalog import backup_name, unfinished_name
-from danube_raft.backup.encryption import encrypt
-from danube_raft.backup.integrity import Verdict
-from danube_raft.backup.transfer import open_location
+from danube_raft.backup.location import BackupDirectory
 from danube_raft.config import Config
-from danube_raft.errors import DanubeRaftError, DiskFailed
+from danube_raft.errors import DiskFull
+from danube_raft.node.supervisor import backups
 from danube_raft.node.supervisor.backup_tasks import BackupTasks
-from danube_raft.node.supervisor.backups import BackupScheduler
-from danube_raft.storage.snapshot_file import FORMAT, MAGIC
-from tests.support.backup.s3_mock import BUCKET, flip_first_byte
+from tests.support.backup.s3_mock import BUCKET, error_response
 from tests.support.suite.seeds import series
 
 CLUSTER = 7
-RECIPIENT = x25519.Identity.generate().to_public()
-FOREIGN_NAMES = (backup_name(CLUSTER + 1, 0), "danube-raft-notes", unfinished_name(CLUSTER + 1, 1))
+URL = f"s3://{BUCKET}"
+FOREIGN_NAMES = {backup_name(CLUSTER + 1, 0), "danube-raft-notes", unfinished_name(CLUSTER + 1, 1)}
+SHA256 = hashlib.sha256(b"state").digest()
+SNAPSHOT = b"state" + SHA256
+CORRUPT_UPLOADS = {"complete_upload": "corrupt"}
 
 
-class UnreliableLocation:
-    """A real location with a logical clock for modification times, and with reads that fail or lie."""
+class Node(backups.BackupScheduler):
+    """A scheduler whose worker runs in this process, and whose snapshot is a constant."""
 
-    def __init__(self, address, put, rng):
-        self._location, self._put, self._rng = open_location(address), put, rng
-        self.address, self.delete = self._location.address, self._location.delete
-        self.fault_rate = 0
-        self.read_names, self._versions, self._has_lied = [], {}, False
-
-    def put(self, name, data):
-        self._put(name, data)
-        self._versions[name] = self._versions.get(name, 0) + 1
-
-    def list_files(self):
-        return [file._replace(modified_at=self._versions[file.name]) for file in self._location.list_files()]
-
-    def read(self, name):
-        self.read_names.append(name)
-        if self._rng.random() < self.fault_rate:
-            raise DiskFailed("Input/output error")
-        data = b"".join(self._location.read(name))
-        # The same lie twice in a row is indistinguishable from corruption.
-        self._has_lied = not self._has_lied and self._rng.random() < self.fault_rate
-        data = flip_first_byte(data) if self._has_lied else data
-        offset = self._rng.randint(0, len(data))
-        return [data[:offset], data[offset:]]
-
-
-class Node(BackupScheduler):
-    """A scheduler whose worker runs in this process."""
-
-    def __init__(self, location, keep_count):
+    def __init__(self, backup_dir, keep_count):
         self.keep_count = keep_count
-        self._tasks = BackupTasks(".", "", ".", 0, lambda: None)
-        self._tasks._location = location
-        super().__init__(Config(backup_dir=".", backup_keep=keep_count), SimpleNamespace(backup={}))
+        self._tasks = BackupTasks(backup_dir, "", "", 0, lambda: None)
+        identity = SimpleNamespace(cluster_id=CLUSTER, node_id=1)
+        view = SimpleNamespace(backup={}, identity=identity, report=lambda _: {})
+        super().__init__(Config(backup_dir=backup_dir, backup_keep=keep_count, backup_ms=1_000), view)
 
-    def knows_checksum(self, name):
-        return name in self._verdicts and self._verdicts[name].sha256
+    def back_up(self):
+        """Take the next backup. Returns its name, or None if it fails."""
+        backups.time.now += 10
+        self._back_up_if_due()
+        return None if self._view.backup["backup_error"] else backup_name(CLUSTER, backups.time.now)
 
     def _run(self):
         pass
+
+    def _hold_lease(self):
+        return nullcontext()
+
+    def _request(self, _op):
+        return SimpleNamespace(status={})
+
+    def _take_snapshot(self):
+        return SimpleNamespace(index=1, size=len(SNAPSHOT), sha256=SHA256)
 
     def _call_worker(self, method, *arguments):
         return getattr(self._tasks, method)(CLUSTER, *arguments)
 
 
-def random_backup(rng, is_encrypted):
-    body = MAGIC + bytes([FORMAT]) + rng.randbytes(rng.randint(100, 300))
-    snapshot = body + hashlib.sha256(body).digest()
-    return b"".join(encrypt(io.BytesIO(snapshot), [RECIPIENT])) if is_encrypted else snapshot
-
-
-def damage(rng, data, is_payload_checkable):
-    if not is_payload_checkable:
-        return rng.choice([b"", bytes(len(data)), data[: rng.randrange(150)]])
-    offset = rng.randrange(len(MAGIC) + 1, len(data))
-    return rng.choice([b"", bytes(len(data)), data[:offset], data[:offset] + flip_first_byte(data[offset:])])
-
-
-def run_model(rng, location, list_names, step_count):
-    for name in FOREIGN_NAMES:
-        location.put(name, b"foreign")
-    nodes = [Node(location, rng.randint(1, 5)) for _ in range(rng.randint(1, 3))]
-    intact, corrupt = {}, set()
-
-    def apply_retention(node, newest_name):
-        location.fault_rate = rng.choice((0, 0, 0.3))
-        before = sorted(intact)
-        with suppress(DanubeRaftError):
-            node._apply_retention(newest_name)
-        remaining = set(list_names())
-        assert remaining >= {*FOREIGN_NAMES, *before[-node.keep_count :]}
-        if not location.fault_rate:
-            assert len(remaining) - len(FOREIGN_NAMES) == min(len(intact) + len(corrupt), node.keep_count)
-        corrupt.intersection_update(remaining)
-        for name in intact.keys() - remaining:
-            del intact[name]
-
-    for step in range(step_count):
-        index, action = rng.randrange(len(nodes)), rng.random()
-        if action < 0.15:
-            # After a restart, a node has no checksum of an encrypted backup, so the operator removes the bad ones.
-            for name in [name for name in corrupt if name.endswith(".age")]:
-                location.delete(name)
-                corrupt.remove(name)
-            nodes[index] = Node(location, rng.randint(1, 5))
-        elif action < 0.4 and intact:
-            name = rng.choice(sorted(intact))
-            is_checkable = not name.endswith(".age") or all(node.knows_checksum(name) for node in nodes)
-            location.put(name, damage(rng, intact.pop(name), is_checkable))
-            corrupt.add(name)
-        else:
-            node = nodes[index]
-            apply_retention(node, max([*intact, *corrupt], default=""))
-            if rng.random() < 0.8:
-                is_encrypted = rng.random() < 0.5
-                name, data = backup_name(CLUSTER, step, is_encrypted), random_backup(rng, is_encrypted)
-                location.put(name, data)
-                intact[name] = data
-                node._verdicts[name] = Verdict(True, len(data), None, hashlib.sha256(data).hexdigest())
-                apply_retention(node, name)
-
-
-def directory_location(directory, rng):
-    return UnreliableLocation(str(directory), lambda name, data: (directory / name).write_bytes(data), rng)
+@pytest.fixture(autouse=True)
+def _fake_clock_and_snapshot(tmp_path, monkeypatch):
+    clock = SimpleNamespace(now=1_000, time=lambda: clock.now, monotonic=lambda: clock.now)
+    (tmp_path / "snapshot").write_bytes(SNAPSHOT)
+    monkeypatch.setattr(backups, "time", clock)
+    monkeypatch.setattr(backups, "locate_store", lambda _: tmp_path)
+    monkeypatch.setattr(backups, "locate_snapshot", lambda *_: tmp_path / "snapshot")
+    monkeypatch.setattr(s3_module, "MAX_RETRIES", 0)
 
 
 @pytest.mark.parametrize("seed", series(10, long=500))
-def test_retention_keeps_intact_backups_in_a_directory(tmp_path, seed):
+def test_retention_in_a_directory_matches_model(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)
-    run_model(rng, directory_location(tmp_path, rng), lambda: os.listdir(tmp_path), 80)  # noqa: PTH208
+    directory = tmp_path / "backups"
+    directory.mkdir()
+    for name in FOREIGN_NAMES:
+        (directory / name).touch()
+    capacity = rng.randint(3, 7)
+    nodes = [Node(str(directory), rng.randint(1, 8)) for _ in range(rng.randint(1, 3))]
+    names = []
+    is_corrupting = False
+
+    def read(_location, name):
+        assert name == unfinished_name(CLUSTER, 1), "only the new backup is read"
+        if len(list(directory.iterdir())) > len(FOREIGN_NAMES) + capacity:
+            raise DiskFull("No space left on device")
+        return [b"corrupt" if is_corrupting else SNAPSHOT]
+
+    monkeypatch.setattr(BackupDirectory, "read", read)
+    for _ in range(60):
+        index = rng.randrange(len(nodes))
+        action = rng.random()
+        if action < 0.15:
+            nodes[index] = Node(str(directory), rng.randint(1, 8))
+        elif action < 0.3:
+            is_corrupting = not is_corrupting
+        elif action < 0.45:
+            # An operator saves a backup, or rewrites one.
+            name = rng.choice([*names[-2:], backup_name(CLUSTER, backups.time.now + 1)])
+            (directory / name).write_bytes(rng.randbytes(9))
+            names = sorted({*names, name})
+        else:
+            node = nodes[index]
+            names = names[-node.keep_count :]
+            new_name = node.back_up()
+            assert bool(new_name) == (len(names) < capacity and not is_corrupting)
+            if new_name:
+                names = [*names, new_name][-node.keep_count :]
+        assert {path.name for path in directory.iterdir()} == {*names, *FOREIGN_NAMES}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", series(1, long=10))
-def test_retention_keeps_intact_backups_in_s3(mock_s3, monkeypatch, seed):
-    monkeypatch.setattr(s3_module, "PART_BYTES", 256)
+@pytest.mark.parametrize("seed", series(2, long=20))
+def test_failing_uploads_never_displace_good_backups(mock_s3, seed):
     rng = random.Random(seed)
-    location = UnreliableLocation(f"s3://{BUCKET}", mock_s3.objects.__setitem__, rng)
-    run_model(rng, location, lambda: mock_s3.objects, 25)
+    nodes = [Node(URL, 2) for _ in range(rng.randint(1, 3))]
+    good_names = {rng.choice(nodes).back_up() for _ in range(2)}
+    for _ in range(15):
+        index = rng.randrange(len(nodes))
+        if rng.random() < 0.3:
+            nodes[index] = Node(URL, 2)
+        mock_s3.choose_fault = rng.choice([CORRUPT_UPLOADS, CORRUPT_UPLOADS | {"delete": "no_effect"}]).get
+        assert not nodes[index].back_up()
+        assert mock_s3.objects.keys() >= good_names
+    assert len(mock_s3.objects) > len(good_names)
 
 
-def test_running_node_reads_each_backup_once(tmp_path):
-    rng = random.Random(0)
-    location = directory_location(tmp_path, rng)
-    node = Node(location, 3)
-    for step in range(10):
-        location.put(name := backup_name(CLUSTER, step), random_backup(rng, is_encrypted=False))
-        node._apply_retention(name)
-    assert sorted(location.read_names) == [backup_name(CLUSTER, step) for step in range(1, 10)]
+@pytest.mark.slow
+def test_bucket_that_failed_uploads_have_filled_keeps_good_backups(mock_s3):
+    nodes = [Node(URL, 2) for _ in range(2)]
+    good_names = {node.back_up() for node in nodes}
+    mock_s3.max_objects = 8
+    mock_s3.choose_fault = (CORRUPT_UPLOADS | {"delete": "no_effect"}).get
+    assert not any(node.back_up() for node in 3 * nodes)
+    mock_s3.choose_fault = {}.get
+    assert not any(node.back_up() for node in 2 * nodes)
+    assert mock_s3.objects.keys() >= good_names
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("status", "code"), [(403, "QuotaExceeded"), (400, "XMinioAdminBucketQuotaExceeded"), (507, "XMinioStorageFull")]
+)
+def test_lowered_backup_keep_frees_a_full_bucket(mock_s3, status, code):
+    mock_s3.max_objects = 3
+    mock_s3.full_response = error_response(status, code)
+    node = Node(URL, 5)
+    names = [node.back_up() for _ in range(5)]
+    assert names == [*sorted(mock_s3.objects), None, None]
+
+    node = Node(URL, 2)
+    new_name = node.back_up() or node.back_up()
+    assert sorted(mock_s3.objects) == [names[2], new_name]

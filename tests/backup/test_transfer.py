@@ -23,7 +23,6 @@ from tests.support.storage.saved_snapshots import save_snapshot
 
 NAME, TEMPORARY_NAME = backup_name(7, 0), "danube-raft-7-node-1.tmp"
 CHUNKS = [random.Random(number).randbytes(1 << 20) for number in range(11)]
-ALL_INTACT = {backup_name(7, started_at): True for started_at in range(40)}
 
 
 @pytest.fixture
@@ -85,7 +84,7 @@ def test_real_server_with_foreign_keys_lists_and_deletes(s3):
     assert {"bell\a", "a+b c", "folder/"} < foreign_names
     for name in (NAME, backup_name(7, 1)):
         store_verified(location, [b"new"], name, TEMPORARY_NAME)
-    delete_expired_files(location, 7, name, 1, ALL_INTACT)
+    delete_expired_files(location, 7, name, 1)
     assert set(location.list_names()) == foreign_names | {name}
 
 
@@ -139,7 +138,7 @@ def test_listing_has_all_pages_and_only_its_own_prefix(s3):
     assert "<IsTruncated>true<" in s3.request("GET", "?list-type=2&prefix=pages%2F")
     files = S3Prefix(f"s3://{BUCKET}/pages").list_files()
     assert [backup.name for backup in find_backups(files, 2_000)] == names
-    assert find_expired_names(files, 2_000, 7, names[-1], 2, dict.fromkeys(names, True)) == names[:-2]
+    assert find_expired_names(files, 2_000, 7, names[-1], 2) == names[:-2]
 
 
 @pytest.mark.slow

@@ -5,6 +5,8 @@ released between backups. The supervisor's side is `backup_worker.py`.
 
 The first request has the settings. Each further one has the name of a method of `BackupTasks`, and its arguments. The
 process exits when either pipe closes, and first deletes its unfinished file.
+
+Between an upgrade and its restart, the supervisor of an older release starts this worker, so its requests stay valid.
 """
 
 from __future__ import annotations
@@ -13,15 +15,14 @@ import os
 import signal
 import sys
 import time
+from collections.abc import Collection
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 from danube_raft.backup.catalog import BackupFile, backup_name, find_backups, unfinished_name
 from danube_raft.backup.encryption import AgeKey, read_recipients
-from danube_raft.backup.integrity import Verdict
 from danube_raft.backup.location import ProgressCallback
-from danube_raft.backup.retention import delete_expired_files, verify_kept_backups
+from danube_raft.backup.retention import delete_expired_files
 from danube_raft.backup.transfer import open_location, read_snapshot_chunks, store_verified
 from danube_raft.backup.volume import BackupVolume
 from danube_raft.config.values import is_url
@@ -91,24 +92,24 @@ class BackupTasks:
             )
         return name, self._location.address(name), *checksum
 
-    def verify_backups(
-        self, cluster_id: int, newest_name: str, keep_count: int, verdict_rows: dict[str, Any]
-    ) -> tuple[dict[str, Verdict], list[str]]:
-        known_verdicts = {name: Verdict(*row) for name, row in verdict_rows.items()}
-        return verify_kept_backups(self._location, cluster_id, newest_name, keep_count, known_verdicts)
-
     def apply_retention(
-        self,
-        cluster_id: int,
-        newest_name: str,
-        keep_count: int,
-        is_intact_by_name: dict[str, bool | None] | None = None,
+        self, cluster_id: int, newest_name: str, keep_count: int, verified_names: Collection[str] | None = None
     ) -> None:
-        """Delete the expired backups. A supervisor of 0.9.0 has no verdicts (see `main`)."""
-        if is_intact_by_name is None:
-            verdicts, _ = self.verify_backups(cluster_id, newest_name, keep_count, {})
-            is_intact_by_name = {name: verdict.is_intact for name, verdict in verdicts.items()}
-        delete_expired_files(self._location, cluster_id, newest_name, keep_count, is_intact_by_name, self._on_progress)
+        """Delete the expired backups. Only a supervisor of 0.10.0 sends `verified_names`."""
+        if verified_names is not None and is_url(self._backup_dir) and newest_name not in verified_names:
+            # That supervisor calls this before each backup too, when the newest objects may be failed uploads.
+            return
+        if newest_name:
+            delete_expired_files(self._location, cluster_id, newest_name, keep_count, self._on_progress)
+
+    def verify_backups(
+        self, _cluster_id: int, newest_name: str, _keep_count: int, verdict_by_name: dict[str, object]
+    ) -> tuple[dict[str, object], list[str]]:
+        """Serve a supervisor of 0.10.0, without reading a backup. Returns verdicts, and no warnings.
+
+        That supervisor has a verdict on each backup that it wrote, and passes the returned names to `apply_retention`.
+        """
+        return {name: verdict for name, verdict in verdict_by_name.items() if name == newest_name}, []
 
 
 def _send(kind: str = PROGRESS, value: object = "") -> None:
@@ -125,7 +126,7 @@ def main() -> None:
     prepare_child("danube-backup", os.getppid())
     # A service manager signals all processes of the node. The supervisor then stops this process.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    # Between an upgrade and its restart, a supervisor of 0.9.0 starts this worker, and sends only two settings.
+    # A supervisor of 0.9.0 sends only two settings.
     backup_dir, recipients_file, *space_settings = read_request()
     data_dir, low_space_bytes = space_settings or ("", 0)
     while True:

@@ -7,8 +7,10 @@
   is full, overloaded or at feature level 1, a node takes its backup without the lease. The members then start in
   different seconds, so that none replaces the backup of another.
 - A backup contains every write that was acknowledged before the backup started.
-- Retention follows each verified backup. If it fails, it is reported and retried like a failed backup. It also
-  precedes each backup, so that a lowered `backup_keep` frees a full volume. `backup/catalog.py` has its invariant.
+- Retention follows each verified backup. If it fails, it is reported and retried like a failed backup.
+- Retention also precedes a backup, so that a lowered `backup_keep` frees a full volume. Failed backups must not
+  displace good backups then. In a directory they leave no file with a backup's name. In S3 they can, so there
+  retention precedes a backup only if the bucket is full.
 - A backup fails rather than take disk space that the node needs for writes (`backup/volume.py`).
 - An unexpected exception counts as a failed backup, and the schedule continues.
 - An object that a failed backup of this node has left in S3 does not count as a backup.
@@ -19,6 +21,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import threading
 import time
 from collections.abc import Iterator
@@ -27,9 +30,9 @@ from typing import Any, Unpack
 
 from danube_raft import errors
 from danube_raft.backup.catalog import BackupFile
-from danube_raft.backup.integrity import Verdict
 from danube_raft.backup.snapshot_poll import SnapshotPoll
 from danube_raft.config import Config
+from danube_raft.config.values import is_url
 from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.supervisor.backup_worker import BackupWorker, PythonReplaced
 from danube_raft.node.supervisor.view import NodeView
@@ -57,6 +60,10 @@ RETRY_DELAY_S = 60.0
 """The delay before retrying a failed backup, unless backups are due more often."""
 POLL_INTERVAL_S = 0.2
 """The polling interval while waiting for the snapshot."""
+_BUCKET_FULL_PATTERN = re.compile(
+    r"s3://.*?: .*(quota|storage ?(full|cap)|insufficient ?storage|no ?space)", re.IGNORECASE
+)
+"""S3 has no error code for a full bucket, so each server uses its own words."""
 
 log = logging.getLogger("danube_raft.backups")
 
@@ -81,8 +88,6 @@ class BackupScheduler:
         """The new backup for which retention has yet to succeed; empty if there is none."""
         self._latest_name = ""
         """The highest-ranking backup in the last listing; empty if there was none."""
-        self._verdicts: dict[str, Verdict] = {}
-        """By name, the backups that this node has verified. They are kept here, because the worker exits."""
         self._closing = threading.Event()
         self._renew_lease_at: float | None = None
         """When to renew the lease; None if this node does not hold it."""
@@ -267,7 +272,8 @@ class BackupScheduler:
 
     def _take_backup(self, started_at: float) -> None:
         started_at_monotonic = time.monotonic() - max(0.0, time.time() - started_at)
-        self._try_retention()
+        if self._should_prune_first():
+            self._try_retention()
         # The snapshot takes disk space too, so none is taken for a backup that cannot fit.
         report = self._view.report(KV)
         self._check_space(min(report.get("snapshot_bytes", 0), report.get("state_bytes", 0)))
@@ -290,11 +296,18 @@ class BackupScheduler:
             extra={"fields": {"file": address, "index": meta.index, "size_bytes": size_bytes, "file_sha256": sha256}},
         )  # fmt: skip
         self._update_status(backup_at_ms=int(started_at) * 1_000, backup_bytes=size_bytes)
-        self._verdicts[name] = Verdict(is_intact=True, size_bytes=size_bytes, modified_at=None, sha256=sha256)
         self._pending_retention_name = name
 
     def _check_space(self, snapshot_bytes: int) -> None:
         self._call_worker("check_space", self._view.identity.node_id, snapshot_bytes, self._config.backup_keep)
+
+    def _should_prune_first(self) -> bool:
+        if not is_url(self._config.backup_dir):
+            return True
+        if self._unverified_start_times:
+            # The failed uploads of other nodes may have filled the bucket too, and look like backups.
+            return False
+        return _BUCKET_FULL_PATTERN.search(self._view.backup["backup_error"]) is not None
 
     def _try_retention(self) -> None:
         """Apply retention before a backup. A failure must not prevent that backup."""
@@ -310,15 +323,9 @@ class BackupScheduler:
             self._pending_retention_name = ""
 
     def _apply_retention(self, newest_name: str) -> None:
-        # An unverified object that is encrypted may pass for intact, and must not displace a verified backup.
+        # The object of a failed upload must not displace a verified backup.
         keep_count = self._config.backup_keep + len(self._unverified_start_times)
-        verdict_rows, warnings = self._call_worker("verify_backups", newest_name, keep_count, self._verdicts)
-        self._verdicts = {name: Verdict(*row) for name, row in verdict_rows.items()}
-        for warning in warnings:
-            log.warning("%s", warning)
-
-        is_intact_by_name = {name: verdict.is_intact for name, verdict in self._verdicts.items()}
-        self._call_worker("apply_retention", newest_name, keep_count, is_intact_by_name)
+        self._call_worker("apply_retention", newest_name, keep_count)
 
 
 def _classify_failure(error: errors.DanubeRaftError) -> str:

@@ -6,6 +6,7 @@
 import base64
 import hashlib
 import itertools
+import math
 import os
 import re
 import threading
@@ -67,6 +68,9 @@ class S3Mock:
         """Or "required", as with Object Lock, or "unsupported", or "unsupported_in_parts"."""
         self.has_bulk_delete = self.encodes_keys = True
         self.page_size = 1_000
+        self.max_objects = math.inf
+        self.full_response = error_response(403, "QuotaExceeded")
+        """The response to an upload while the bucket has `max_objects` objects."""
         self._metadata, self._uploads, self._upload_ids = {}, {}, itertools.count()
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), _Handler)
         self._server.mock = self
@@ -147,6 +151,8 @@ class S3Mock:
     _head = _get
 
     def _create_upload(self, request):
+        if len(self.objects) >= self.max_objects:
+            return self.full_response
         if self.checksums == "unsupported" and "x-amz-checksum-algorithm" in request.headers:
             return error_response(400, "InvalidArgument", "Unsupported header 'x-amz-checksum-algorithm'")
         metadata = {name: value for name, value in request.headers.items() if name.startswith("x-amz-meta-")}
