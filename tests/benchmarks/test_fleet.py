@@ -111,12 +111,12 @@ def test_sharded_fleet_counts_revoked_leases_as_lost(tmp_path, client, tool):
             fleet = Fleet(cluster, clients, size, ttl_s, limit_s=40)
             assert dict(fleet.start())["convergence_s"] > 0
             shards = [child for child in psutil.Process().children() if cluster.credentials in child.cmdline()]
-            sources = [{each.laddr.ip for each in shard.net_connections("tcp")} for shard in shards]
+            sources = [each.laddr.ip for shard in shards for each in shard.net_connections("tcp")]
             if client == "rust":
-                # Each connection takes the next address, and a client opens a second one to hedge a late request.
-                assert sum(map(len, sources)) >= size
+                # A client connects to every node, and each connection takes the next address of its shard.
+                assert size <= len(set(sources)) <= len(sources) <= size * len(cluster.endpoints)
             else:
-                assert len(set().union(*sources)) == size
+                assert len(set(sources)) == size
             leases = cluster.fetch_leases(MEMBERS_PREFIX)
             for lease in random.Random(1).sample(sorted(leases), 3):
                 assert cluster.request("lease/revoke", ID=lease)
