@@ -26,7 +26,8 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from socket import AF_INET, AF_INET6, gaierror, getaddrinfo
+from socket import AF_INET, AF_INET6, AI_V4MAPPED, NI_NUMERICHOST, NI_NUMERICSERV, gaierror, getaddrinfo, getnameinfo
+from socket import socket as tcp_socket
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
@@ -63,6 +64,10 @@ ATTEMPT_MS = 1_000
 """The first timeout of a small request, and so the delay that a frozen node causes."""
 TIMEOUT_GROWTH = 3
 """Silence may also mean a slow cluster or a narrow link, where only a longer timeout helps."""
+SLOW_STATUSES = (TIMEOUT, UNCERTAIN)
+"""A node responds with these if a request needs more than its timeout, as on slow disks."""
+MAX_SLOW_ATTEMPT_MS = 10_000
+"""The timeout at such a node grows only this far, because the other nodes may recover in the meantime."""
 UPLOAD_BYTES_PER_MS = 50
 MAX_ALLOWANCE_MS = 10_000
 """A large request has an *allowance* for its upload, which is limited so that there is time to try a second node."""
@@ -97,7 +102,9 @@ FIRST_CHECK_MS = 50
 CHECK_INTERVAL_MS = 1_000
 """While it waits, the client checks at these intervals whether ZeroMQ has given up the connection."""
 UNREACHABLE_MS = 3_000
-"""TCP gives up a connection whose host has not acknowledged anything for this long."""
+"""TCP gives up a connection whose host has not acknowledged anything for this long. A new one gets as long."""
+MAX_SHORT_ATTEMPT_MS = 5_000
+"""An attempt up to this timeout leaves an unreachable host soon enough without a check of the host."""
 MAX_SOCKETS = 4_096
 """ZeroMQ's default of 1,023 is too low for a process with hundreds of clients."""
 
@@ -251,7 +258,7 @@ class Client:
             allows_slow_transfer = self._move_to_healthy_node(retries)
 
         # The time is checked last, because the process may have been suspended for minutes during a pause.
-        return retries.start_next(allows_slow_transfer)
+        return retries.start_next(self._nodes.endpoints[0], allows_slow_transfer)
 
     def _move_to_healthy_node(self, retries: _Retries) -> bool:
         """Send a small read to each node in turn, until one serves it. Returns False if none does."""
@@ -345,6 +352,10 @@ class _Retries:
 
         self._first_attempt_ms = ATTEMPT_MS + min(size_bytes // UPLOAD_BYTES_PER_MS, MAX_ALLOWANCE_MS)
         self._attempt_ms = self._first_attempt_ms
+        self._slow_endpoints: set[str] = set()
+        """The nodes whose last response in this call had one of the SLOW_STATUSES."""
+        self._slow_attempt_ms = 0
+        """The timeout at these nodes."""
         self._wait_ms = int(WAIT_FACTOR * (wait_ms + spread_ms))
         """The part of each timeout that does not grow. In a fleet, a new connection may take as long as the spread."""
         self.node_timeout_ms = self._wait_ms + self._attempt_ms
@@ -376,6 +387,14 @@ class _Retries:
             # A frozen node that comes later in the round must not get a long timeout.
             self._attempt_ms = self._first_attempt_ms
 
+        # A node that has reported its own timeout is not frozen, so it gets more time in the next round.
+        if status in SLOW_STATUSES:
+            self._slow_endpoints.add(endpoint)
+            grown_ms = min(TIMEOUT_GROWTH * (self.node_timeout_ms - self._wait_ms), MAX_SLOW_ATTEMPT_MS)
+            self._slow_attempt_ms = max(self._slow_attempt_ms, grown_ms)
+        else:
+            self._slow_endpoints.discard(endpoint)
+
     def measure_remaining_ms(self) -> int:
         return int(1_000 * (self._deadline - time.monotonic()))
 
@@ -392,11 +411,15 @@ class _Retries:
         limit_ms = min(MAX_SMALL_READ_MS, self.measure_remaining_ms())
         return self._spread_ms + min(failed_attempt_ms, limit_ms) + RESPONSE_MS
 
-    def start_next(self, allows_slow_transfer: bool) -> bool:
-        """Set the timeouts of the next attempt. Returns False if the time for retries is over."""
+    def start_next(self, endpoint: str, allows_slow_transfer: bool) -> bool:
+        """Set the timeouts of the next attempt, at this endpoint. Returns False if the time for retries is over."""
+        attempt_ms = self._attempt_ms
+        if endpoint in self._slow_endpoints:
+            attempt_ms = max(attempt_ms, self._slow_attempt_ms)
+
         remaining_ms = self.measure_remaining_ms()
         # The node ends the last attempt soon after the deadline. Only a slow transfer can make it last longer.
-        self.node_timeout_ms = self._wait_ms + min(self._attempt_ms, remaining_ms + ATTEMPT_MS)
+        self.node_timeout_ms = self._wait_ms + min(attempt_ms, remaining_ms + ATTEMPT_MS)
         self.client_timeout_ms = self.node_timeout_ms + (TRANSFER_MS if allows_slow_transfer else RESPONSE_MS)
         return remaining_ms >= 0
 
@@ -430,7 +453,7 @@ class _Nodes:
         """Send a request to the current node, and return its response or the reason why there is none."""
         endpoint = self.endpoints[0]
         try:
-            connection = self._take_connection(endpoint)
+            connection = self._take_connection(endpoint, timeout_ms)
             response = connection.exchange(request_id, request, timeout_ms)
         except _NoResponse as failure:
             return _Response(failure.status, [f"no response from {endpoint}; check the endpoints and the access key"])
@@ -450,21 +473,32 @@ class _Nodes:
         for connection in list(self._all_connections):
             connection.close()
 
-    def _take_connection(self, endpoint: str) -> _Connection:
-        """Return the idle connection to an endpoint, or else a new one."""
+    def _take_connection(self, endpoint: str, timeout_ms: int) -> _Connection:
+        """Return the idle connection to an endpoint, or else a new one, for an attempt with this timeout."""
+        self._raise_if_closed()
+        is_long = timeout_ms > MAX_SHORT_ATTEMPT_MS
+        connection = self._idle_connections.pop(endpoint, None)
+        if connection is not None:
+            # Only a response proves that the connection from the constructor was ever established.
+            is_doubtful = is_long and not connection.has_responded
+            if not is_doubtful and not connection.is_given_up():
+                return connection
+            # Nothing was sent, so this costs no attempt.
+            connection.close()
+        return self._connect(endpoint, should_check_host=is_long)
+
+    def _raise_if_closed(self) -> None:
         if self._is_closed:
             raise zmq.ZMQError(zmq.ENOTSOCK, "the client is closed")
-        connection = self._idle_connections.pop(endpoint, None)
-        if connection is None:
-            return self._connect(endpoint)
-        if connection.is_given_up():
-            # The node has probably restarted. Nothing was sent, so this costs no attempt.
-            connection.close()
-            return self._connect(endpoint)
-        return connection
 
-    def _connect(self, endpoint: str) -> _Connection:
-        connection = _Connection(_resolve(endpoint), self.curve)
+    def _connect(self, endpoint: str, should_check_host: bool = False) -> _Connection:
+        address = _resolve(endpoint)
+        # The check cannot use the source of an endpoint, which may be the only one that reaches the host.
+        if should_check_host and not address.source:
+            _check_host(address)
+            self._raise_if_closed()  # a signal handler may have closed the client during the check
+
+        connection = _Connection(address, self.curve)
         self._all_connections.add(connection)
         self.is_current_node_old = False
         return connection
@@ -473,18 +507,23 @@ class _Nodes:
 class _Connection:
     """A REQ socket to one node. It accepts a request at once, and sends it after the handshake."""
 
-    def __init__(self, url: str, curve: Mapping[str, str] | None) -> None:
+    def __init__(self, address: _Address, curve: Mapping[str, str] | None) -> None:
         socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.REQ)
         # A request that was not sent in time must not be sent later, and must not delay the exit of the program.
         socket.linger = 0
-        socket.ipv6 = url.startswith("tcp://[")
+        socket.ipv6 = address.is_ipv6
         _give_up_failed_connections(socket)
         if curve:
             socket.curve_serverkey = curve["ZMQ_CURVE_SERVERKEY"].encode()
             socket.curve_publickey = curve["ZMQ_CURVE_PUBLICKEY"].encode()
             socket.curve_secretkey = curve["ZMQ_CURVE_SECRETKEY"].encode()
-        socket.connect(url)
+        # If the URL has a source, ZeroMQ never gives up the connection. With this option, the socket is writable only
+        # from the end of the handshake until the connection fails.
+        self._needs_handshake = bool(address.source)
+        socket.immediate = self._needs_handshake
+        socket.connect(address.url)
 
+        self.has_responded = False
         self._socket = socket
         self._poller = zmq.Poller()
         self._poller.register(socket, zmq.POLLIN)
@@ -499,9 +538,12 @@ class _Connection:
     def exchange(self, request_id: int, request: bytes, timeout_ms: int) -> _Response:
         """Send a request and receive its response. Raises _NoResponse. Any error closes the connection."""
         try:
+            if self._needs_handshake:
+                self._socket.poll(min(timeout_ms, UNREACHABLE_MS), zmq.POLLOUT)
             # A blocking send would never return if ZeroMQ has just given up the connection.
             self._socket.send(request, zmq.DONTWAIT)
             self._await_response(timeout_ms)
+            self.has_responded = True
             return _parse_response(self._socket.recv(zmq.DONTWAIT), request_id)
         except zmq.Again:
             self.close()
@@ -532,27 +574,67 @@ class _NoResponse(Exception):
         self.status = status
 
 
-def _resolve(endpoint: str) -> str:
-    """Return the URL of HOST:PORT with a numeric address. Raises _NoResponse if the host is unknown.
+class _Address(NamedTuple):
+    """An endpoint with a numeric host."""
+
+    host: str
+    port: int
+    source: str
+    """In ZeroMQ's form SOURCE;HOST:PORT, the local address and its semicolon. It is usually empty."""
+
+    @property
+    def is_ipv6(self) -> bool:
+        return ":" in self.host
+
+    @property
+    def url(self) -> str:
+        host = f"[{self.host}]" if self.is_ipv6 else self.host
+        return f"tcp://{self.source}{host}:{self.port}"
+
+
+def _resolve(endpoint: str) -> _Address:
+    """Look up the host of HOST:PORT. Raises _NoResponse if it is unknown.
 
     ZeroMQ could look up a name itself. But it gives up a connection only if its URL has the address in the normal form.
     """
-    host, _, port = endpoint.rpartition(":")
+    source, semicolon, destination = endpoint.rpartition(";")
+    host, _, port = destination.rpartition(":")
     if not host or not port.isdecimal():
         raise ValueError(f"the endpoint {endpoint!r} is not HOST:PORT")
 
-    if host.startswith("["):
-        return f"tcp://[{_look_up(host[1:-1], AF_INET6)}]:{port}"
-    return f"tcp://{_look_up(host, AF_INET)}:{port}"
+    family = AF_INET6 if endpoint.startswith("[") or host.startswith("[") else AF_INET
+    return _Address(_look_up(host.strip("[]"), family), int(port), source + semicolon)
 
 
 def _look_up(host: str, family: int) -> str:
     try:
-        first_result, *_ = getaddrinfo(host, None, family)
+        first_result, *_ = getaddrinfo(host, None, family, flags=AI_V4MAPPED)
     except (gaierror, UnicodeError):
         raise _NoResponse(DISCONNECTED) from None
-    *_, socket_address = first_result
-    return str(socket_address[0])
+    socket_address: Any = first_result[-1]
+    # Unlike the first field of the address, this text includes the interface of a link-local address.
+    numeric_host, _port = getnameinfo(socket_address, NI_NUMERICHOST | NI_NUMERICSERV)
+    return numeric_host
+
+
+def _check_host(address: _Address) -> None:
+    """Raises _NoResponse unless the host accepts a TCP connection within UNREACHABLE_MS.
+
+    ZeroMQ has a connect timeout too, but the socket stays writable after it. A timeout for the whole handshake would
+    also leave a node that is only busy with other handshakes. The kernel of such a node still accepts connections.
+    """
+    try:
+        (family, *_, socket_address), *_ = getaddrinfo(address.host, address.port)
+        connection = tcp_socket(family)
+    except OSError:  # this machine may lack IPv6
+        raise _NoResponse(DISCONNECTED) from None
+
+    with connection:
+        connection.settimeout(UNREACHABLE_MS / 1_000)
+        # The TimeoutError of `connect` could not be told from that of a signal handler, which must end the call.
+        error_number = connection.connect_ex(socket_address)
+    if error_number:
+        raise _NoResponse(DISCONNECTED)
 
 
 def _parse_response(frame: bytes, request_id: int) -> _Response:
@@ -568,7 +650,7 @@ def _parse_response(frame: bytes, request_id: int) -> _Response:
 def _give_up_failed_connections(socket: zmq.Socket[bytes]) -> None:
     """Make ZeroMQ give up a connection that is refused, closed or broken, so that `is_given_up` can tell.
 
-    This is optional. Without it, such an attempt ends at its timeout, as does one whose host cannot be reached at all.
+    This is optional. Without it, such an attempt ends at its timeout.
     """
     # By default, ZeroMQ reconnects. All clients of a restarted node would then return at the same moment.
     socket.reconnect_ivl = -1

@@ -196,6 +196,41 @@ def test_write_that_needs_almost_a_second_succeeds(monkeypatch):
     assert len(client.requests) == 1
 
 
+@pytest.mark.parametrize("status", [req_client.TIMEOUT, req_client.UNCERTAIN])
+@pytest.mark.parametrize("latency_s", [1.5, 5])
+@pytest.mark.parametrize("sickness", [None, "down", "frozen", "partitioned"])
+@pytest.mark.parametrize("sick_endpoint", ["a:1", "b:1", "c:1"])
+def test_write_succeeds_on_slow_disks(monkeypatch, status, latency_s, sickness, sick_endpoint):
+    def respond(request):
+        timeout_s = request[TIMEOUT_MS] / 1_000
+        if sickness and client._nodes.endpoints[0] == sick_endpoint:
+            return {
+                "down": (0, req_client.DISCONNECTED, ["refused"]),
+                "frozen": (1_000, 0, []),
+                "partitioned": (timeout_s, req_client.NO_LEADER, ["no leader"]),
+            }[sickness]
+        if request[OP] == "range":
+            return 0.01, 0, [None]
+        return (latency_s, 0, ["done"]) if latency_s < timeout_s else (timeout_s, status, ["timed out"])
+
+    with closing(TimedClient(monkeypatch, respond)) as client:
+        assert client.call("put", "/a", b"") == ["done"]
+
+
+def test_timeout_of_a_follower_gives_a_frozen_leader_no_more_time(monkeypatch):
+    responses = iter([(1, req_client.UNCERTAIN, ["timed out"]), (1_000, 0, []), (0, 0, [])])
+    with closing(TimedClient(monkeypatch, lambda _: next(responses))) as client:
+        client.call("put", "/a", b"")
+    assert client.now_s < 2.1
+
+
+def test_timeout_at_slow_nodes_grows_from_the_second_round(monkeypatch):
+    statuses = iter([req_client.TIMEOUT] * 6 + [0])
+    with closing(TimedClient(monkeypatch, lambda _: (0, next(statuses), [""]))) as client:
+        client.call("put", "/a", b"")
+    assert [request[TIMEOUT_MS] for request in client.requests] == [1_000] * 3 + [3_000, 9_000, 10_000, 10_000]
+
+
 @pytest.mark.parametrize("outage_s", range(1, 12))
 def test_frozen_node_delays_a_call_briefly_after_an_outage(monkeypatch, outage_s):
     def respond(request):

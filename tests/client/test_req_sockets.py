@@ -2,6 +2,7 @@
 
 import gc
 import signal
+import socket
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -28,8 +29,9 @@ from tests.support.suite.paused_collector import paused_collector
 
 @pytest.fixture
 def patient_attempts(monkeypatch):
-    """No attempt times out, however busy the machine is."""
+    """No attempt times out, however busy the machine is. Each still counts as short."""
     monkeypatch.setattr(req_client, "ATTEMPT_MS", 600_000)
+    monkeypatch.setattr(req_client, "MAX_SHORT_ATTEMPT_MS", 1_000_000)
 
 
 def test_retries_reuse_one_connection_per_node(node, other_node, patient_attempts):
@@ -84,6 +86,57 @@ def test_killed_node_costs_no_timeout(node, other_node, patient_attempts, host):
         for client in (connected_client, new_client):
             client.call("put", "/a", b"1")
     assert len(other_node.requests) == 2
+
+
+@pytest.mark.parametrize("host", ["127.0.0.2:0;127.0.0.1", "[127.0.0.1]", "[localhost]"])
+def test_other_endpoint_forms_of_zeromq_work_and_fail_over(node, other_node, patient_attempts, host):
+    if host.startswith("[") and not has_ipv6():
+        host = "127.0.0.1"
+    node.script.append(DISCONNECT)
+    with closing(Client([each.endpoint.replace("127.0.0.1", host) for each in (node, other_node)])) as client:
+        assert client.call("put", "/a", b"1")[1] == 1
+    assert (len(node.requests), len(other_node.requests)) == (1, 1)
+
+
+@pytest.mark.parametrize("interface", ["lo", "1"])
+def test_link_local_address_keeps_its_interface(interface):
+    assert req_client._resolve(f"[fe80::5%{interface}]:7750").url == "tcp://[fe80::5%lo]:7750"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["", "127.0.0.2:0;"])
+def test_long_wait_leaves_a_host_that_drops_packets(node, source):
+    # Linux drops the packets of a new connection while the listener's queue is full.
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=0) as listener,
+        socket.create_connection(listener.getsockname()),
+        closing(Client([f"{source}127.0.0.1:{listener.getsockname()[1]}", node.endpoint])) as client,
+    ):
+        assert client.call("get", "/a", wait_ms=30_000) == [None]
+
+
+@pytest.mark.slow
+def test_long_wait_stays_at_a_node_whose_handshake_is_late(node, monkeypatch):
+    monkeypatch.setattr(req_client, "UNREACHABLE_MS", 500)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        closing(Client([f"127.0.0.1:{listener.getsockname()[1]}", node.endpoint])) as client,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        get = pool.submit(client.call, "get", "/a", wait_ms=60_000)
+        with closing(listener), pytest.raises(TimeoutError):
+            get.result(2.5)
+        assert get.result(TIMEOUT_S) == [None]
+
+
+def test_host_is_checked_only_before_a_long_attempt_on_a_new_connection(node, patient_attempts, monkeypatch):
+    checked_addresses = []
+    monkeypatch.setattr(req_client, "_check_host", checked_addresses.append)
+    for waits_ms, check_count in (((0, 600_000), 0), ((600_000, 600_000), 1)):
+        with closing(Client([node.endpoint])) as client:
+            for wait_ms in waits_ms:
+                client.call("get", "/a", wait_ms=wait_ms)
+        assert len(checked_addresses) == check_count
 
 
 def test_endpoint_without_a_port_is_named():
@@ -144,7 +197,7 @@ def test_close_ends_the_current_call_and_all_later_calls(node, patient_attempts)
 
 def test_long_form_of_an_ipv6_address_is_given_up_too(node, patient_attempts):
     if not has_ipv6():
-        assert req_client._resolve("[0:0:0:0:0:0:0:1]:1") == "tcp://[::1]:1"
+        assert req_client._resolve("[0:0:0:0:0:0:0:1]:1").url == "tcp://[::1]:1"
         return
     with closing(Client([f"[0:0:0:0:0:0:0:1]:{free_ports(1)[0]}", node.endpoint])) as client:
         assert client.call("get", "/a") == [None]

@@ -15,17 +15,19 @@ import (
 )
 
 const (
-	attemptMs        = 1_000
-	uploadBytesPerMs = 50
-	responseMs       = 25
-	pollMs           = 2_000
-	maxPollMs        = 30_000
-	maxSmallReadMs   = 12_000
-	searchMs         = 14_000
-	transferMs       = 300_000
-	firstCheckMs     = 50
-	checkIntervalMs  = 1_000
-	retryTime        = 30 * time.Second
+	attemptMs         = 1_000
+	uploadBytesPerMs  = 50
+	responseMs        = 25
+	pollMs            = 2_000
+	maxPollMs         = 30_000
+	maxSmallReadMs    = 12_000
+	searchMs          = 14_000
+	maxSlowAttemptMs  = 10_000
+	maxShortAttemptMs = 5_000
+	transferMs        = 300_000
+	firstCheckMs      = 50
+	checkIntervalMs   = 1_000
+	retryTime         = 30 * time.Second
 )
 
 // The statuses.
@@ -91,10 +93,17 @@ func (c *client) call(op string, waitMs int64, consistency any, arguments ...any
 	seen := c.seen
 	mayBeApplied := false
 	silentEndpoints := map[string]bool{}
+	slowEndpoints := map[string]bool{}
+	slowLimitMs := int64(0)
 	isRepeated := false
 	extraMs := int64(responseMs)
 	for failureCount := 0; ; failureCount++ {
-		timeoutMs := 11*(waitMs+spreadMs)/10 + min(limitMs, attemptMs+time.Until(deadline).Milliseconds())
+		currentLimitMs := limitMs
+		if slowEndpoints[c.endpoints[0]] {
+			currentLimitMs = max(limitMs, slowLimitMs)
+		}
+		currentLimitMs = min(currentLimitMs, attemptMs+time.Until(deadline).Milliseconds())
+		timeoutMs := 11*(waitMs+spreadMs)/10 + currentLimitMs
 		header := []any{1, op, c.serial, timeoutMs, consistency, seen, c.id, c.serial, c.serial}
 		status, result := c.attempt(append(header, arguments...), timeoutMs+extraMs)
 		if status == 0 {
@@ -120,6 +129,11 @@ func (c *client) call(op string, waitMs int64, consistency any, arguments ...any
 				limitMs *= 3
 			} else {
 				limitMs = firstLimitMs
+			}
+			isSlow := status == timeout || status == uncertain
+			slowEndpoints[c.endpoints[0]] = isSlow
+			if isSlow {
+				slowLimitMs = max(slowLimitMs, min(3*currentLimitMs, maxSlowAttemptMs))
 			}
 			c.moveToNext()
 
@@ -168,13 +182,18 @@ func encode(fields []any) []byte {
 	return body.Bytes()
 }
 
-func (c *client) takeSocket(endpoint string) *socket {
+// takeSocket returns nil if the attempt is long, and the host accepts no connection.
+func (c *client) takeSocket(endpoint string, timeoutMs int64) *socket {
+	isLong := timeoutMs > maxShortAttemptMs
 	if s := c.idleSockets[endpoint]; s != nil {
 		delete(c.idleSockets, endpoint)
-		if !s.hasEnded() {
+		if isDoubtful := isLong && !s.hasResponded; !isDoubtful && !s.hasEnded() {
 			return s
 		}
 		s.close()
+	}
+	if isLong && !isHostReachable(c.source, endpoint) {
+		return nil
 	}
 	c.isNodeOld = false
 	return connect(c.source, endpoint)
@@ -182,12 +201,16 @@ func (c *client) takeSocket(endpoint string) *socket {
 
 // attempt notices the end of a connection only at a check, as the example does.
 func (c *client) attempt(request []any, remainingMs int64) (int64, []any) {
-	s := c.takeSocket(c.endpoints[0])
+	s := c.takeSocket(c.endpoints[0], remainingMs)
+	if s == nil {
+		return disconnected, nil
+	}
 	s.requests <- encode(request)
 
 	for stepMs := int64(firstCheckMs); remainingMs > 0; stepMs = min(remainingMs, checkIntervalMs) {
 		select {
 		case response := <-s.responses:
+			s.hasResponded = true
 			c.idleSockets[c.endpoints[0]] = s
 			return c.decode(response)
 		case <-time.After(milliseconds(stepMs)):

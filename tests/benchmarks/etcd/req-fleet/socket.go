@@ -50,6 +50,7 @@ type socket struct {
 	reader              *bufio.Reader
 	sessionKey          [32]byte
 	nonce               uint64
+	hasResponded        bool
 }
 
 // connect returns at once, like ZeroMQ's.
@@ -77,6 +78,18 @@ func connect(source net.IP, address string) *socket {
 		}
 	}()
 	return s
+}
+
+// isHostReachable opens a TCP connection, and closes it again.
+func isHostReachable(source net.IP, address string) bool {
+	counts.dials.Add(1)
+	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: source}, Control: setOptions, Timeout: silence}
+	connection, err := dialer.Dial("tcp", address)
+	if err != nil {
+		return false
+	}
+	connection.Close()
+	return true
 }
 
 func (s *socket) hasEnded() bool {
