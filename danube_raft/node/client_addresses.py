@@ -1,7 +1,7 @@
 """The members' client addresses, which are hints for clients.
 
 Members may share a client address, such as a load balancer's, and a member may have none. A client address
-therefore never decides which member a node replaces.
+alone therefore does not decide which member a node replaces (`consensus/membership/address_claims.py`).
 """
 
 from __future__ import annotations

@@ -384,7 +384,8 @@ class Join(NamedTuple):
     """Sent by a node that is not yet a member, or whose address has changed, until the configuration reflects it.
 
     `kind` is the kind of member that it will become. `replaces` lists the previous node IDs of its data directory, one
-    of which may still be a member. Otherwise it replaces the member with its Raft address, if there is one.
+    of which may still be a member. It also replaces the member with its Raft address, and possibly the member with its
+    client address (`node/consensus/membership/address_claims.py`).
     """
 
     kind: str
@@ -402,7 +403,7 @@ class Join(NamedTuple):
     needs_reservation: bool = False
     """Whether the sender joins only because its address was reserved, so that removing the reservation cancels it."""
     shared_client_addr: str = ""
-    """Carries the client address instead of `client_addr` while the node is not a member and a member has it too."""
+    """Carries the client address instead of `client_addr` while a leader up to 0.9.0 must not replace its owner."""
 
 
 class LaterBoot(NamedTuple):

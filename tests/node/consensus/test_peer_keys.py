@@ -223,9 +223,9 @@ def deliver_query_reply(node, node_id, key, address):
     node.receive(QUERIES, FromPeer((address.encode(),), header, info))
 
 
-def try_join(node, keys, address, replaces=(3,)):
+def try_join(node, keys, address, replaces=(3,), client_address="127.0.0.1:99"):
     """Node 4 requests to join from this address. Returns whether the leader connects to it."""
-    join = peer.Join(VOTER, address, "127.0.0.1:99", replaces, KEYED_MEMBERS[3].key)
+    join = peer.Join(VOTER, address, client_address, replaces, KEYED_MEMBERS[3].key)
     joining_key = public_key(derive_secret(keys.cluster.secret, JOINING_NODE_KEY_LABEL))
     node.receive(PEERS, FromPeer((b"p",), peer.Header(CLUSTER, 4, 2, 0, 1), join, joining_key))
     peers = [message for edge, message in node.sent if edge == LINKS and hasattr(message, "addresses")]
@@ -274,6 +274,22 @@ def test_joining_node_replaces_only_member_at_its_address(node, keys):
             if member.kind == VOTER
         )
     assert voter_ids == {1, 2, 4}
+
+
+@pytest.mark.parametrize(("is_invited", "expected_ids"), [(False, {1, 2, 4}), (True, {2, 4})])
+def test_only_invited_node_replaces_owner_of_its_client_address(node, keys, is_invited, expected_ids):
+    """The joining node has the Raft address of node 3 and the client address of node 1. Neither responds."""
+    node.win_election()
+    core = node.handler._state.core
+    member_changes = node.handler._discovery._member_changes
+    address = KEYED_MEMBERS[2].raft_addr
+    if is_invited:
+        member_changes.invited_addresses[4] = address
+    try_join(node, keys, address, (), KEYED_MEMBERS[0].client_addr)
+    deliver_query_reply(node, 4, KEYED_MEMBERS[3].key, address)
+    assert try_join(node, keys, address, (), KEYED_MEMBERS[0].client_addr)
+    replaced_members = member_changes._list_replaced_members(core, member_changes.joining_nodes[4])
+    assert {1, 2, 3, 4} - {member.node_id for member in replaced_members} == expected_ids
 
 
 def test_node_added_by_admin_can_join(node, keys):

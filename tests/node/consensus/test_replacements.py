@@ -1,26 +1,30 @@
 """Whose place a joining node takes.
 
 Invariant: a member is removed only by an operator's request, or by a node that has its Raft address or its data
-directory. A restart of a member, however long after a failed change, never removes it.
+directory, or by a node that has its client address, if it alone has that address and has not responded since the node
+first asked to join. A restart of a member, however long after a failed change, never removes it.
 """
 
 import random
 from dataclasses import replace
-from itertools import pairwise
+from itertools import count, pairwise
 
 import pytest
 
 from danube_raft.errors import InvalidArgument, RemovedFromCluster
+from danube_raft.node.consensus.membership.address_claims import MAX_STORED_REFUTATIONS, has_stored_refutation
 from danube_raft.node.consensus.membership.discovery import _find_last_change
+from danube_raft.node.consensus.membership.member_changes import MemberChanges
 from danube_raft.node.consensus.membership.member_requests import _find_removal
 from danube_raft.node.consensus.peers.known_nodes import was_removed
 from danube_raft.node.handler import PeerQuery
 from danube_raft.raft.membership import ConfigurationEntry
 from danube_raft.wire import peer
-from danube_raft.wire.entry import VOTER
+from danube_raft.wire.entry import VOTER, Member
 from tests.support.stepped import etcd_member_cluster
-from tests.support.stepped.etcd_member_cluster import EtcdMemberCluster, HostNode, host_config
+from tests.support.stepped.etcd_member_cluster import EtcdMemberCluster, HostNode, host_config, peer_url
 from tests.support.stepped.stepped_consensus import MEMBERS, SteppedConsensus
+from tests.support.suite.seeds import series
 
 DOWNTIME_MS = 6_000
 BALANCER = "balancer:7750"
@@ -100,14 +104,14 @@ def test_ambiguous_client_address_is_rejected(client_addresses):
 
 
 @pytest.mark.parametrize("old_name", ["host3:2380", "host3:7750", "3"])
-def test_host_is_replaced_under_new_raft_address(client_addresses, old_name, caplog):
+@pytest.mark.parametrize("is_owner_down", [False, True])
+def test_host_is_replaced_under_new_raft_address(client_addresses, old_name, is_owner_down):
     cluster = EtcdMemberCluster()
-    cluster.down.add(3)
-    cluster.advance(DOWNTIME_MS)
     client_addresses[4] = "host3:7750"
+    if is_owner_down:
+        cluster.down.add(3)
     node_id = join(cluster, 4)
-    assert "danube-raft members remove 3" in caplog.text
-    for _ in range(3):
+    for _ in range(5):
         code, response = request(cluster, "add", "host4:2380", False, old_name)
         assert code == 0, response
     assert response["done"]
@@ -120,9 +124,164 @@ def test_replacement_in_place_by_client_address_names_the_raft_address():
     assert "--replace host3:2380" in str(message)
 
 
-def test_join_hides_shared_client_address_from_older_leaders(client_addresses, monkeypatch):
+# ---------------------------------------------------------------- the owner of a client address
+
+OWNED = "host3:7750"
+
+
+def close_raft_port(cluster, node):
+    """The node's Joins and queries still work, but it cannot catch up."""
+    cluster.can_reach = lambda _, receiver_id: receiver_id != node.node_id
+
+
+def open_raft_port(cluster):
+    del cluster.can_reach
+
+
+def restart(cluster, nodes, downtime_ms):
+    """Restart nodes on their disks, so that they forget what they have seen."""
+    node_ids = {node.node_id for node in nodes}
+    cluster.down |= node_ids
+    cluster.advance(downtime_ms)
+    cluster.down -= node_ids
+    for node in nodes:
+        node.now = cluster.now
+        node.power_loss()
+
+
+def await_voter(cluster, node):
+    cluster.until(lambda: node.node_id in cluster.configuration.voters and not cluster.configuration.outgoing)
+
+
+@pytest.mark.parametrize("seed", series(4, long=100))
+def test_returning_pods_keep_three_voters(client_addresses, seed):
+    rng = random.Random(seed)
     cluster = EtcdMemberCluster()
-    client_addresses[4] = "host3:7750"
+    pods = list(cluster.nodes.values())
+    hosts = count(4)
+    for _ in range(3):
+        position = rng.randrange(3)
+        # A pod may exit again before it is a member.
+        for _ in range(rng.choice((1, 2, 3))):
+            cluster.down.add(pods[position].node_id)
+            cluster.advance(rng.choice((1, rng.randrange(1, 1_000), rng.randrange(1, 4_000))))
+            host = next(hosts)
+            client_addresses[host] = pods[position].config.client_address
+            pods[position] = cluster.start(host)
+            cluster.advance(rng.randrange(1, 1_500))
+        if rng.random() < 0.5:
+            restart(cluster, [rng.choice(pods)], rng.randrange(1, 2_000))
+        await_voter(cluster, pods[position])
+        cluster.advance(rng.choice((1, 4_000)))
+        assert {member.node_id for member in cluster.configuration.members} == {pod.node_id for pod in pods}
+    assert {len(configuration.voters) for configuration in cluster.configurations.values()} == {3}
+
+
+@pytest.mark.parametrize("seed", series(4, long=100))
+def test_owner_that_has_responded_survives_any_restarts(client_addresses, seed):
+    rng = random.Random(seed)
+    cluster = EtcdMemberCluster()
+    members = list(cluster.nodes.values())
+    owner = rng.choice((cluster.await_leader(), *members))
+    client_addresses[4] = owner.config.client_address
+    node = cluster.start(4)
+    close_raft_port(cluster, node)
+    cluster.advance(rng.randrange(100, 1_500))
+    for _ in range(rng.randrange(3)):
+        restart(cluster, rng.sample([*members, node], rng.randint(1, 4)), rng.randrange(1, 4_000))
+        cluster.advance(rng.randrange(1, 3_000))
+
+    cluster.down.add(owner.node_id)
+    restart(cluster, [each for each in (*members, node) if each is not owner], rng.randrange(1, 2_000))
+    open_raft_port(cluster)
+    await_voter(cluster, node)
+    check_removals(cluster)
+    assert [change.action for change in cluster.configuration.history] == ["added"]
+
+
+def test_member_that_shares_its_address_is_not_replaced(client_addresses, caplog):
+    client_addresses.update({3: BALANCER, 4: BALANCER, 6: BALANCER})
+    cluster = EtcdMemberCluster(5)
+    cluster.down |= {3, 4}
+    cluster.advance(DOWNTIME_MS)
+    join(cluster, 6)
+    check_removals(cluster)
+    assert "danube-raft members remove 3" in caplog.text
+
+
+def test_reserved_node_replaces_no_owner(client_addresses):
+    cluster = EtcdMemberCluster(5)
+    assert cluster.change("add", 9, (peer_url(6),)) == ""
+    cluster.down.add(3)
+    client_addresses[6] = OWNED
+    join(cluster, 6)
+    check_removals(cluster)
+    assert not cluster.configuration.reservations
+
+
+def test_refutations_are_bounded_and_hidden_from_operators(client_addresses):
+    cluster = EtcdMemberCluster()
+    client_addresses[4] = OWNED
+    for _ in range(MAX_STORED_REFUTATIONS + 2):
+        node = cluster.start(4)
+        close_raft_port(cluster, node)
+        cluster.advance(500)
+    assert len(cluster.configuration.history) == MAX_STORED_REFUTATIONS
+    assert has_stored_refutation(cluster.configuration, node.node_id)
+    code, _, history, *_ = cluster.call(cluster.newest_leader(), "member_history")
+    assert (code, list(history)) == (0, [])
+
+
+POD = peer.Join(VOTER, MEMBERS[3].raft_addr, MEMBERS[0].client_addr, ())
+
+
+def test_late_message_of_a_dead_pod_refutes_nothing():
+    node = SteppedConsensus()
+    node.win_election()
+    run_claim(node, 500, (1, 3), POD)
+    assert run_claim(node, DOWNTIME_MS, (3, 4), POD) == {2, 3, 4}
+
+
+def test_owner_that_replies_to_no_query_is_kept():
+    node = SteppedConsensus()
+    node.win_election()
+    run_claim(node, 2_000, (1, 3), POD)
+    assert run_claim(node, DOWNTIME_MS, (3, 4), POD) >= {1, 2, 3, 4}
+
+
+def test_follower_keeps_an_owner_whose_refutation_no_leader_has_stored():
+    node = SteppedConsensus()
+    node.follow(1)
+    for _ in range(20):
+        node.receive_from_peer(1, peer.AppendEntries(1, 1, 1, 0, ()))
+        node.receive_from_peer(4, POD)
+        node.advance(100)
+    node.win_election()
+    assert run_claim(node, DOWNTIME_MS, (3, 4), POD) == {1, 2, 3, 4}
+
+
+def test_exited_pod_is_not_added_after_its_successor():
+    node = SteppedConsensus()
+    node.win_election()
+    run_claim(node, 800, (1, 3), POD)
+    # Node 4 catches up and exits.
+    run_claim(node, 100, (3, 4), POD)
+    core = node.handler._state.core
+    successor = Member(5, VOTER, "127.0.0.1:55", POD.client_addr)
+    node.handler._discovery._member_changes.start_change(core, (*MEMBERS[1:3], successor), [], force=True, now=node.now)
+    for _ in range(25):
+        for sender in (3, 5):
+            node.receive_from_peer(sender, peer.AppendReply(True, core.log.last_index, 0, 0, True))
+        node.advance(100)
+    assert set(core.configuration.voters) == {2, 3, 5}
+
+
+# ---------------------------------------------------------------- leaders up to 0.9.0
+
+
+@pytest.fixture
+def joins(monkeypatch):
+    """The Joins that non-members have sent."""
     joins, route = [], HostNode._route
 
     def record(node, sender, edge, message):
@@ -131,8 +290,43 @@ def test_join_hides_shared_client_address_from_older_leaders(client_addresses, m
         route(node, sender, edge, message)
 
     monkeypatch.setattr(HostNode, "_route", record)
-    join(cluster, 4)
+    return joins
+
+
+def test_join_hides_shared_client_address_from_older_leaders(client_addresses, joins):
+    cluster = EtcdMemberCluster()
+    client_addresses[4] = OWNED
+    node = cluster.start(4)
+    close_raft_port(cluster, node)
+    cluster.advance(200)
+    joins.clear()
+    cluster.down.add(3)
+    cluster.advance(1_000)
+    restart(cluster, [node], 100)
+    cluster.advance(1_000)
     assert {each.client_addr for each in joins} == {""}
+
+
+@pytest.mark.parametrize(("second_address", "shown_address"), [("host2:7750", OWNED), (OWNED, "")])
+def test_join_shows_address_of_only_silent_owner_to_older_leaders(
+    client_addresses, joins, second_address, shown_address
+):
+    client_addresses.update({2: second_address, 6: OWNED})
+    cluster = EtcdMemberCluster(5)
+    cluster.down |= {2, 3}
+    join(cluster, 6)
+    assert {each.client_addr for each in joins} == {shown_address}
+
+
+def test_caught_up_node_hides_address_of_owner_that_it_cannot_reach(client_addresses, joins, monkeypatch):
+    monkeypatch.setattr(MemberChanges, "_add_to_configuration", lambda *_: None)  # an older leader waits
+    cluster = EtcdMemberCluster()
+    owner = next(node for node in cluster.nodes.values() if node is not cluster.await_leader())
+    client_addresses[4] = owner.config.client_address
+    node = cluster.start(4)
+    cluster.can_reach = lambda *node_ids: set(node_ids) != {node.node_id, owner.node_id}
+    cluster.advance(12_000)
+    assert (joins[0].client_addr, joins[-1].client_addr) == (client_addresses[4], "")
 
 
 # ---------------------------------------------------------------- earlier IDs

@@ -37,10 +37,10 @@ from danube_raft.config.peer_urls import (
 from danube_raft.errors import ConfigInvalid, RaftStateLost, RemovedFromCluster
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.boot import reply_to_prepare_init
-from danube_raft.node.client_addresses import find_by_client_address
 from danube_raft.node.condition import OTHER_CLUSTER, REPLACED_CLUSTER
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.membership import etcd_members
+from danube_raft.node.consensus.membership.address_claims import OwnAddressClaim
 from danube_raft.node.consensus.membership.id_claims import is_copy_rejection
 from danube_raft.node.consensus.membership.member_changes import MemberChanges
 from danube_raft.node.consensus.peers.address_queries import AddressQueries
@@ -148,6 +148,7 @@ class Discovery(Collaborator):
             needs_reservation=needs_reservation,
         )
 
+        self._address_claim = OwnAddressClaim(self._state, self._nodes, self._queries)
         self._has_reported_missing_reservation = False
         self._is_connectable = is_address(self._address)
         self._has_sent_join = False
@@ -262,14 +263,13 @@ class Discovery(Collaborator):
             if core.role == "leader" or own_member is not None:
                 self._state.send(node_id, self._join_message)
             else:
-                self._queries.send(self._nodes.routes.choose(address), node_id, self._non_member_join(core))
+                self._queries.send(self._nodes.routes.choose(address), node_id, self._non_member_join(core, now))
 
-    def _non_member_join(self, core: Core) -> peer.Join:
+    def _non_member_join(self, core: Core, now: int) -> peer.Join:
         """Hide a shared client address from leaders up to 0.9.0, which would remove the members that have it."""
         join = self._join_message
-        members = (*self._nodes.configuration.members, *self._latest_configuration(core).members)
-        sharing_members = find_by_client_address(members, join.client_addr)
-        if all(is_same_address(member.raft_addr, join.raft_addr) for member in sharing_members):
+        configurations = (self._nodes.configuration, self._latest_configuration(core))
+        if self._address_claim.should_show(core, configurations, join, now):
             return join
         return join._replace(client_addr="", shared_client_addr=join.client_addr)
 

@@ -4,7 +4,7 @@
   configuration, then makes a single change that adds it and removes the member it replaces. Several nodes may catch up
   concurrently; their changes are serialized.
 - Invariant: a member is removed only by an operator's request, or by a node that has its Raft address or its data
-  directory. A client address identifies no member, because members may share one.
+  directory, or its client address under the conditions of `address_claims.py`.
 - The replaced member must be silent. A node with its Raft address catches up only if that address leads to the node.
 - A node that claims the ID of a running member runs on a copy (`id_claims.py`). The leader records that node as
   removed, so that no later leader admits it while the member restarts.
@@ -27,7 +27,8 @@ from danube_raft.config.peer_urls import find_reservation
 from danube_raft.errors import DanubeRaftError, MembersChanging, NoLeader, Rejected
 from danube_raft.node.client_addresses import find_by_client_address
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
-from danube_raft.node.consensus.membership import etcd_members
+from danube_raft.node.consensus.membership import address_claims, etcd_members
+from danube_raft.node.consensus.membership.address_claims import AddressClaims, find_owners
 from danube_raft.node.consensus.membership.id_claims import COPY_OF, IdClaims
 from danube_raft.node.consensus.peers.address_queries import AddressQueries
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes, was_removed
@@ -90,14 +91,6 @@ class JoiningNode:
         self._catch_up_round_started_at = now
         return was_round_within_time_limit
 
-    def replaced_members(self, core: Core) -> list[Member]:
-        """Return the members that it replaces: its own earlier IDs, and the member with its Raft address."""
-        return [
-            member
-            for member in core.configuration.members
-            if member.node_id in self.replaced_node_ids or is_same_address(member.raft_addr, self.member.raft_addr)
-        ]
-
 
 class MemberChanges(Collaborator):
     """Lets joining nodes catch up and changes the configuration. Only the leader acts on these requests."""
@@ -111,6 +104,7 @@ class MemberChanges(Collaborator):
         self._queries = queries
         self._boots = boots
         self._id_claims = IdClaims(nodes, state.config.election_min_ms)
+        self._address_claims = AddressClaims(state, nodes, queries)
         self.invited_addresses: dict[int, str] = {}
         """The nodes that an admin has added since this process started: the Raft address by node ID."""
         self.joining_nodes: dict[int, JoiningNode] = {}
@@ -132,6 +126,8 @@ class MemberChanges(Collaborator):
 
         self._state.housekeeping_due_at = now
         join = join._replace(client_addr=join.client_addr or join.shared_client_addr)
+        if not is_member:
+            self._address_claims.examine(core.configuration.members, header.sender, join, now)
         if not is_member and not self._has_cluster_key:
             self._id_claims.on_join(core.configuration, header.sender, join, now)
         if not is_member or self._admit_member_join(core, incoming, join, now):
@@ -235,7 +231,10 @@ class MemberChanges(Collaborator):
                 del self.joining_nodes[node_id]
                 if not is_member:
                     core.set_joining(node_id, now, is_joining=False)
-            elif replaced_member := self._find_live_replaced_member(core, node, now):
+                continue
+
+            self._examine_address_claim(core, node, now)
+            if replaced_member := self._find_live_replaced_member(core, node, now):
                 if now - node.first_join_at > ADDRESS_CONFLICT_GRACE_MS:
                     self._record_blocked_reason(
                         node,
@@ -264,16 +263,49 @@ class MemberChanges(Collaborator):
     def _connect_joining_nodes(self) -> None:
         self._nodes.connect_joining_nodes({node_id: node.member for node_id, node in self.joining_nodes.items()})
 
+    def _examine_address_claim(self, core: Core, node: JoiningNode, now: int) -> None:
+        """Store that a member with the node's client address has responded, so that no later leader replaces it.
+
+        The node must then catch up with that entry, so a pod that has exited is not added after its successor.
+        """
+        node_id = node.member.node_id
+        self._address_claims.examine(core.configuration.members, node_id, node.join, now)
+        is_stored = address_claims.has_stored_refutation(core.configuration, node_id)
+        if self._address_claims.is_refuted(node_id) and not is_stored:
+            refutation = address_claims.build_refutation(node_id)
+            with suppress(MembersChanging, NoLeader):  # the next check will retry
+                self.start_change(core, core.configuration.members, [refutation], force=True, now=now)
+
+    def _list_replaced_members(self, core: Core, node: JoiningNode) -> list[Member]:
+        """Return the node's earlier IDs and the member with its Raft address, then the owner of its client address."""
+        replaced_members = [
+            member
+            for member in core.configuration.members
+            if member.node_id in node.replaced_node_ids or is_same_address(member.raft_addr, node.member.raft_addr)
+        ]
+        owners = find_owners(core.configuration.members, node.member.client_addr)
+        if len(owners) == 1 and owners[0] not in replaced_members and self._may_replace_owner(core, node):
+            replaced_members.append(owners[0])
+        return replaced_members
+
+    def _may_replace_owner(self, core: Core, node: JoiningNode) -> bool:
+        node_id = node.member.node_id
+        if self._has_cluster_key and node_id not in self.invited_addresses:
+            return False
+        if find_reservation(core.configuration, node.member.raft_addr):
+            return False  # it must take the member ID that `etcdctl member add` has returned
+        is_stored = address_claims.has_stored_refutation(core.configuration, node_id)
+        return not (is_stored or self._address_claims.is_refuted(node_id))
+
     def _find_live_replaced_member(self, core: Core, node: JoiningNode, now: int) -> Member | None:
         """Return a member that the joining node would replace but that still responds."""
-        return next(
-            (member for member in node.replaced_members(core) if not self._nodes.is_silent(member.node_id, now)), None
-        )
+        replaced_members = self._list_replaced_members(core, node)
+        return next((member for member in replaced_members if not self._nodes.is_silent(member.node_id, now)), None)
 
     def _add_to_configuration(self, core: Core, node: JoiningNode, now: int) -> None:
         """Add a caught-up node to the configuration, in place of any members that it replaces."""
         new_member = node.member
-        replaced_members = node.replaced_members(core)
+        replaced_members = self._list_replaced_members(core, node)
         if replaced_members:
             if core.leadership.is_awaiting_first_acks(now):
                 return  # followers send each other nothing, so every member may seem silent to a new leader
@@ -357,7 +389,8 @@ class MemberChanges(Collaborator):
 
         wall_ms = self._state.wall_clock_ms()
         change_records = [change._replace(wall_ms=wall_ms) for change in change_records]
-        membership_history = (*core.configuration.history, *change_records)[-MAX_MEMBER_HISTORY:]
+        records = address_claims.prune_refutations((*core.configuration.history, *change_records), members)
+        membership_history = tuple(records[-MAX_MEMBER_HISTORY:])
         if rows is None:
             rows = core.configuration.etcd_members
         # A reservation has the node ID 0.
@@ -371,7 +404,7 @@ class MemberChanges(Collaborator):
         if rejection is not None:
             raise _rejection_error(rejection)
 
-        for change in change_records:
+        for change in address_claims.list_membership_changes(change_records):
             log.info(
                 "membership change: %s (node %d) %s (%s)",
                 change.raft_addr, change.node_id, change.action, change.reason,

@@ -30,6 +30,7 @@ from danube_raft.errors import (
 from danube_raft.node.boot import pack_bootstrap_configuration
 from danube_raft.node.client_addresses import find_by_client_address
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.membership.address_claims import list_membership_changes
 from danube_raft.node.consensus.membership.etcd_member_requests import (
     WAITING_FOR_CATCH_UP_MESSAGE,
     WAITING_FOR_COMMIT_MESSAGE,
@@ -120,7 +121,7 @@ class MemberRequests(Collaborator):
         except DanubeRaftError as error:
             return error.code, error.message
         assert isinstance(op, MemberHistoryOp)
-        return 0, core.membership.committed.configuration.history
+        return 0, list_membership_changes(core.membership.committed.configuration.history)
 
     def _serve_membership_change(
         self, core: Core, op: ChangeMembersOp | ChangeEtcdMembersOp, now: int
@@ -397,8 +398,15 @@ def _find_removal(core: Core, node: str) -> MemberChangeRecord | None:
 
 
 def _is_latest_successor(core: Core, member: Member) -> bool:
-    """Whether the latest change has completed an operator's replacement of another member by `member`."""
-    return any(change.reason == f"{REPLACED_BY}{member.node_id}" for change in core.configuration.history[-1:])
+    """Whether the latest change has completed the replacement of a member at another Raft address by `member`."""
+    changes = list_membership_changes(core.configuration.history)
+    # An automatic replacement records the removal first.
+    if changes and (changes[-1].action, changes[-1].node_id) == ("added", member.node_id):
+        changes = changes[:-1]
+    return any(
+        change.reason == f"{REPLACED_BY}{member.node_id}" and not is_same_address(change.raft_addr, member.raft_addr)
+        for change in changes[-1:]
+    )
 
 
 def _may_be_successor(core: Core, new_member: Member, old_member: Member) -> bool:
