@@ -141,11 +141,18 @@ def test_bucket_that_failed_uploads_have_filled_keeps_good_backups(mock_s3):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("status", "code"), [(403, "QuotaExceeded"), (400, "XMinioAdminBucketQuotaExceeded"), (507, "XMinioStorageFull")]
+    "response",
+    [
+        error_response(403, "QuotaExceeded"),
+        error_response(403, "AccessDenied", "Storage limit exceeded"),
+        error_response(500, "InternalError"),
+        None,
+    ],
+    ids=["quota", "denied", "internal_error", "closed_connection"],
 )
-def test_lowered_backup_keep_frees_a_full_bucket(mock_s3, status, code):
+def test_lowered_backup_keep_frees_a_full_bucket(mock_s3, response):
     mock_s3.max_objects = 3
-    mock_s3.full_response = error_response(status, code)
+    mock_s3.full_response = response
     node = Node(URL, 5)
     names = [node.back_up() for _ in range(5)]
     assert names == [*sorted(mock_s3.objects), None, None]

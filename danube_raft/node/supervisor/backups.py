@@ -10,7 +10,7 @@
 - Retention follows each verified backup. If it fails, it is reported and retried like a failed backup.
 - Retention also precedes a backup, so that a lowered `backup_keep` frees a full volume. Failed backups must not
   displace good backups then. In a directory they leave no file with a backup's name. In S3 they can, so there
-  retention precedes a backup only if the bucket is full.
+  retention precedes a backup only if the server has not accepted the previous upload.
 - A backup fails rather than take disk space that the node needs for writes (`backup/volume.py`).
 - An unexpected exception counts as a failed backup, and the schedule continues.
 - An object that a failed backup of this node has left in S3 does not count as a backup.
@@ -21,7 +21,6 @@
 from __future__ import annotations
 
 import logging
-import re
 import threading
 import time
 from collections.abc import Iterator
@@ -60,10 +59,8 @@ RETRY_DELAY_S = 60.0
 """The delay before retrying a failed backup, unless backups are due more often."""
 POLL_INTERVAL_S = 0.2
 """The polling interval while waiting for the snapshot."""
-_BUCKET_FULL_PATTERN = re.compile(
-    r"s3://.*?: .*(quota|storage ?(full|cap)|insufficient ?storage|no ?space)", re.IGNORECASE
-)
-"""S3 has no error code for a full bucket, so each server uses its own words."""
+_UPLOAD_ERROR_PREFIX = "cannot write s3://"
+"""The start of the error of any failed upload. S3 has no error code for a full bucket, so the cause does not matter."""
 
 log = logging.getLogger("danube_raft.backups")
 
@@ -307,7 +304,7 @@ class BackupScheduler:
         if self._unverified_start_times:
             # The failed uploads of other nodes may have filled the bucket too, and look like backups.
             return False
-        return _BUCKET_FULL_PATTERN.search(self._view.backup["backup_error"]) is not None
+        return self._view.backup["backup_error"].startswith(_UPLOAD_ERROR_PREFIX)
 
     def _try_retention(self) -> None:
         """Apply retention before a backup. A failure must not prevent that backup."""
