@@ -404,6 +404,8 @@ class Join(NamedTuple):
     """Whether the sender joins only because its address was reserved, so that removing the reservation cancels it."""
     shared_client_addr: str = ""
     """Carries the client address instead of `client_addr` while a leader up to 0.9.0 must not replace its owner."""
+    has_owner_responded: bool = False
+    """Whether a member with the sender's client address has responded to the sender since its first Join."""
 
 
 class LaterBoot(NamedTuple):

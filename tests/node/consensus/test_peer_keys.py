@@ -9,6 +9,7 @@ import pytest
 import zmq
 
 from danube_raft.config import Config
+from danube_raft.node.consensus.membership.address_claims import has_stored_refutation
 from danube_raft.node.consensus.membership.discovery import QUERY_INTERVAL_MS
 from danube_raft.node.consensus.peers.known_nodes import MAX_TERM_INCREASE
 from danube_raft.node.handler import KV, LINKS, PEERS, QUERIES, FromPeer, PeerQuery, SetPeers, ToPeer
@@ -290,6 +291,18 @@ def test_only_invited_node_replaces_owner_of_its_client_address(node, keys, is_i
     assert try_join(node, keys, address, (), KEYED_MEMBERS[0].client_addr)
     replaced_members = member_changes._list_replaced_members(core, member_changes.joining_nodes[4])
     assert {1, 2, 3, 4} - {member.node_id for member in replaced_members} == expected_ids
+
+
+def test_refutation_is_stored_although_invited_node_cannot_be_reached(node, keys):
+    """`members add` then times out. A later leader must not replace the owner, which is this node."""
+    node.win_election()
+    for sender in (1, 3):
+        last_index = node.handler.report(node.now)["last_index"]
+        node.receive_from_peer(sender, peer.AppendReply(True, last_index, 0, 0, True))
+    node.advance(100)
+    node.handler._discovery._member_changes.invited_addresses[4] = "127.0.0.1:98"
+    assert not try_join(node, keys, "127.0.0.1:98", (), KEYED_MEMBERS[1].client_addr)
+    assert has_stored_refutation(node.handler._state.core.configuration, 4)
 
 
 def test_node_added_by_admin_can_join(node, keys):

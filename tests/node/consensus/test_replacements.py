@@ -19,6 +19,7 @@ from danube_raft.node.consensus.membership.member_requests import _find_removal
 from danube_raft.node.consensus.peers.known_nodes import was_removed
 from danube_raft.node.handler import PeerQuery
 from danube_raft.raft.membership import ConfigurationEntry
+from danube_raft.raft.views import LogView
 from danube_raft.wire import peer
 from danube_raft.wire.entry import VOTER, Member
 from tests.support.stepped import etcd_member_cluster
@@ -199,6 +200,19 @@ def test_owner_that_has_responded_survives_any_restarts(client_addresses, seed):
     assert [change.action for change in cluster.configuration.history] == ["added"]
 
 
+@pytest.mark.parametrize("cut_ms", [1, 1_100, 2_000])
+def test_owner_that_is_cut_off_only_from_the_leader_is_kept(client_addresses, cut_ms):
+    cluster = EtcdMemberCluster()
+    leader = cluster.await_leader()
+    owner = next(node for node in cluster.nodes.values() if node is not leader)
+    cluster.can_reach = lambda *node_ids: set(node_ids) != {leader.node_id, owner.node_id}
+    cluster.advance(cut_ms)
+    client_addresses[4] = owner.config.client_address
+    cluster.start(4)
+    cluster.advance(8_000)
+    check_removals(cluster)
+
+
 def test_member_that_shares_its_address_is_not_replaced(client_addresses, caplog):
     client_addresses.update({3: BALANCER, 4: BALANCER, 6: BALANCER})
     cluster = EtcdMemberCluster(5)
@@ -327,6 +341,18 @@ def test_caught_up_node_hides_address_of_owner_that_it_cannot_reach(client_addre
     cluster.can_reach = lambda *node_ids: set(node_ids) != {node.node_id, owner.node_id}
     cluster.advance(12_000)
     assert (joins[0].client_addr, joins[-1].client_addr) == (client_addresses[4], "")
+
+
+def test_node_shows_address_for_as_long_as_it_catches_up(client_addresses, joins, monkeypatch):
+    monkeypatch.setattr(MemberChanges, "_add_to_configuration", lambda *_: None)
+    cluster = EtcdMemberCluster()
+    cluster.down.add(3)
+    client_addresses[4] = OWNED
+    monkeypatch.setattr(LogView, "leader_commit_index", 1_000_000)
+    node = cluster.start(4)
+    cluster.advance(12_000)
+    assert node.consensus._state.core.commit_index
+    assert {each.client_addr for each in joins} == {OWNED}
 
 
 # ---------------------------------------------------------------- earlier IDs

@@ -6,6 +6,8 @@ no member with the address has responded since the node first asked to join. One
 - A message that arrives just after the first Join proves nothing, because a pod can return faster than its
   predecessor's last message. The owner must reply to a query, or send a message an election timeout later.
 - Every node that receives a Join collects this evidence, because it may be the next leader.
+- The joining node collects it too, because the owner may have lost only its link to the leader. The leader waits an
+  election timeout for that evidence.
 - The leader stores a refutation in the membership history, where it survives the restart of any node. The record is
   no membership change: operators do not see it, and it is dropped when its node becomes a member.
 - A leader up to 0.9.0 removes every member with the address once they are all silent. A joining node therefore shows
@@ -30,7 +32,7 @@ MAX_CLAIMS = 64
 MAX_STORED_REFUTATIONS = 8
 """As many as nodes may catch up concurrently. More would displace the membership changes from the history."""
 MAX_SHOWN_ELECTION_TIMEOUTS = 10
-"""How many of the shortest election timeouts a node shows its claim to older leaders, once it has received the log."""
+"""How many of the shortest election timeouts a node shows its claim to older leaders, once it has caught up."""
 REFUTED = "refuted"
 """The action of a stored refutation. It is stored in the history and read back: never reword it."""
 
@@ -91,7 +93,8 @@ class AddressClaims:
 
         if not claim.is_refuted:
             owners = find_owners(members, join.client_addr)
-            claim.is_refuted = any(self._has_responded(owner, join, claim.first_join_at, now) for owner in owners)
+            has_responded = any(self._has_responded(owner, join, claim.first_join_at, now) for owner in owners)
+            claim.is_refuted = has_responded or join.has_owner_responded
 
     def is_refuted(self, node_id: int) -> bool:
         """Whether this process has seen an owner respond since the node's first Join."""
@@ -114,7 +117,7 @@ class AddressClaims:
 
 
 class OwnAddressClaim:
-    """Decides whether this node, which is not yet a member, shows its client address to leaders up to 0.9.0."""
+    """The evidence of this node, which is not yet a member, against its own claim."""
 
     def __init__(self, state: ConsensusState, nodes: KnownNodes, queries: AddressQueries) -> None:
         self._identity = state.identity
@@ -122,19 +125,29 @@ class OwnAddressClaim:
         self._claims = AddressClaims(state, nodes, queries)
         self._expires_at = NEVER
 
-    def should_show(self, core: Core, configurations: Sequence[Configuration], join: peer.Join, now: int) -> bool:
-        """Whether such a leader would remove no member that this node may not replace, in any of `configurations`."""
+    def build_join(self, core: Core, configurations: Sequence[Configuration], join: peer.Join, now: int) -> peer.Join:
+        """Add the evidence to a Join. The leader may have any of these configurations."""
         owner_lists = [find_owners(configuration.members, join.client_addr) for configuration in configurations]
         owners = [owner for owner_list in owner_lists for owner in owner_list]
         if all(is_same_address(owner.raft_addr, join.raft_addr) for owner in owners):
-            return True
+            return join
+
+        self._claims.examine(owners, self._identity.node_id, join, now)
+        join = join._replace(has_owner_responded=self._claims.is_refuted(self._identity.node_id))
+
+        # A leader that keeps a caught-up node waiting hears from an owner that this node cannot reach.
+        is_caught_up = 0 < core.log.leader_commit_index <= core.commit_index
+        if is_caught_up:
+            self._expires_at = min(self._expires_at, now + self._max_shown_ms)
+
+        if self._should_show(owner_lists, join, now):
+            return join
+        return join._replace(client_addr="", shared_client_addr=join.client_addr)
+
+    def _should_show(self, owner_lists: Sequence[Sequence[Member]], join: peer.Join, now: int) -> bool:
+        """Whether a leader up to 0.9.0 would remove no member that this node may not replace."""
         if join.needs_reservation or any(len(owner_list) > 1 for owner_list in owner_lists):
             return False
         if self._identity.boot_epoch > 1:
             return False  # the owner may have responded to an earlier boot
-
-        # A leader that keeps a caught-up node waiting hears from an owner that this node cannot reach.
-        if core.commit_index:
-            self._expires_at = min(self._expires_at, now + self._max_shown_ms)
-        self._claims.examine(owners, self._identity.node_id, join, now)
-        return now < self._expires_at and not self._claims.is_refuted(self._identity.node_id)
+        return now < self._expires_at and not join.has_owner_responded

@@ -266,12 +266,8 @@ class Discovery(Collaborator):
                 self._queries.send(self._nodes.routes.choose(address), node_id, self._non_member_join(core, now))
 
     def _non_member_join(self, core: Core, now: int) -> peer.Join:
-        """Hide a shared client address from leaders up to 0.9.0, which would remove the members that have it."""
-        join = self._join_message
         configurations = (self._nodes.configuration, self._latest_configuration(core))
-        if self._address_claim.should_show(core, configurations, join, now):
-            return join
-        return join._replace(client_addr="", shared_client_addr=join.client_addr)
+        return self._address_claim.build_join(core, configurations, self._join_message, now)
 
     def _should_publish(self, configuration: Configuration, own_member: Member) -> bool:
         """Whether this node's name or URLs differ from its row. A node with a full disk would never see the change."""

@@ -91,6 +91,10 @@ class JoiningNode:
         self._catch_up_round_started_at = now
         return was_round_within_time_limit
 
+    def is_successor_of(self, member: Member) -> bool:
+        """Whether it has this member's data directory or Raft address."""
+        return member.node_id in self.replaced_node_ids or is_same_address(member.raft_addr, self.member.raft_addr)
+
 
 class MemberChanges(Collaborator):
     """Lets joining nodes catch up and changes the configuration. Only the leader acts on these requests."""
@@ -166,6 +170,8 @@ class MemberChanges(Collaborator):
             return
         if not self._has_consent(core, sender, join):
             return
+        self._store_refutation(core, sender, now)
+
         replaced_node_ids = join.replaces
         if self._has_cluster_key:
             if not self._responds_at_own_address(member, now):
@@ -233,7 +239,8 @@ class MemberChanges(Collaborator):
                     core.set_joining(node_id, now, is_joining=False)
                 continue
 
-            self._examine_address_claim(core, node, now)
+            self._address_claims.examine(core.configuration.members, node_id, node.join, now)
+            self._store_refutation(core, node_id, now)
             if replaced_member := self._find_live_replaced_member(core, node, now):
                 if now - node.first_join_at > ADDRESS_CONFLICT_GRACE_MS:
                     self._record_blocked_reason(
@@ -263,13 +270,11 @@ class MemberChanges(Collaborator):
     def _connect_joining_nodes(self) -> None:
         self._nodes.connect_joining_nodes({node_id: node.member for node_id, node in self.joining_nodes.items()})
 
-    def _examine_address_claim(self, core: Core, node: JoiningNode, now: int) -> None:
+    def _store_refutation(self, core: Core, node_id: int, now: int) -> None:
         """Store that a member with the node's client address has responded, so that no later leader replaces it.
 
         The node must then catch up with that entry, so a pod that has exited is not added after its successor.
         """
-        node_id = node.member.node_id
-        self._address_claims.examine(core.configuration.members, node_id, node.join, now)
         is_stored = address_claims.has_stored_refutation(core.configuration, node_id)
         if self._address_claims.is_refuted(node_id) and not is_stored:
             refutation = address_claims.build_refutation(node_id)
@@ -278,15 +283,17 @@ class MemberChanges(Collaborator):
 
     def _list_replaced_members(self, core: Core, node: JoiningNode) -> list[Member]:
         """Return the node's earlier IDs and the member with its Raft address, then the owner of its client address."""
-        replaced_members = [
-            member
-            for member in core.configuration.members
-            if member.node_id in node.replaced_node_ids or is_same_address(member.raft_addr, node.member.raft_addr)
-        ]
-        owners = find_owners(core.configuration.members, node.member.client_addr)
-        if len(owners) == 1 and owners[0] not in replaced_members and self._may_replace_owner(core, node):
-            replaced_members.append(owners[0])
+        replaced_members = [member for member in core.configuration.members if node.is_successor_of(member)]
+        if owner := self._find_replaced_owner(core, node):
+            replaced_members.append(owner)
         return replaced_members
+
+    def _find_replaced_owner(self, core: Core, node: JoiningNode) -> Member | None:
+        """Return the member that the node replaces only because of its client address."""
+        owners = find_owners(core.configuration.members, node.member.client_addr)
+        if len(owners) == 1 and not node.is_successor_of(owners[0]) and self._may_replace_owner(core, node):
+            return owners[0]
+        return None
 
     def _may_replace_owner(self, core: Core, node: JoiningNode) -> bool:
         node_id = node.member.node_id
@@ -304,6 +311,10 @@ class MemberChanges(Collaborator):
 
     def _add_to_configuration(self, core: Core, node: JoiningNode, now: int) -> None:
         """Add a caught-up node to the configuration, in place of any members that it replaces."""
+        has_had_time_to_query = node.last_join_at - node.first_join_at >= self._config.election_min_ms
+        if self._find_replaced_owner(core, node) and not has_had_time_to_query:
+            return  # the owner may still respond to the node, if not to this leader
+
         new_member = node.member
         replaced_members = self._list_replaced_members(core, node)
         if replaced_members:
@@ -389,7 +400,10 @@ class MemberChanges(Collaborator):
 
         wall_ms = self._state.wall_clock_ms()
         change_records = [change._replace(wall_ms=wall_ms) for change in change_records]
-        records = address_claims.prune_refutations((*core.configuration.history, *change_records), members)
+        records = [*core.configuration.history, *change_records]
+        if change_records:
+            # Without a new record, a truncated history could become short enough to pass for complete.
+            records = address_claims.prune_refutations(records, members)
         membership_history = tuple(records[-MAX_MEMBER_HISTORY:])
         if rows is None:
             rows = core.configuration.etcd_members
