@@ -39,7 +39,7 @@ PROMISE_SEEDS = (
     ("stalemate", 1798813300),
     ("three", 443888506),
     ("three", 977196908),
-    *(("sequences", seed) for seed in (8880048, 8880064, 8880096, 8880136, 8880139)),
+    *(("sequences", seed) for seed in (8880048, 8880064, 8880096, 8880136, 8880139, 134000019)),
 )
 """Seed 12 of `disturbed` is in the short series of `test_promise.py`."""
 

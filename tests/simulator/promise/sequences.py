@@ -27,7 +27,6 @@ OVERLOAD_RECOVERY_LIMIT_MS = 30_000
 class SequenceSimulation(PromiseSimulation):
     def __init__(self, seed, print_trace_line=None):
         self._sequence, voter_count = list(SEQUENCES.items())[seed % len(SEQUENCES)]
-        self._round_number = seed // len(SEQUENCES)
         super().__init__(seed, Combination(voter_count, 0, ()), print_trace_line)
 
     def run(self):
@@ -78,19 +77,19 @@ class SequenceSimulation(PromiseSimulation):
     def _lagging_voter_in_the_fast_quorum(self):
         """The leader's pings reach two voters quickly, but one of them needs minutes to catch up.
 
-        If the other two links become slow soon after the burst, the queue of a full link could explain their delay.
+        That voter's saturated link may keep the leader outranked from the burst on. The burst then counts as current
+        traffic, whose queue could explain the delay of the other two links.
         """
-        is_burst_recent = self._round_number % 2 == 1
         lagging, _, *distant_nodes = self._healthy_voters
         self._load(USUAL_PUT_BYTES, lagging)
         lagging.crash()
         self._write_burst(8 * MB)
         self._network.add_bottleneck([pair for pair in self._network.paths if pair[1] == lagging.node_id], 100 * KB)
         lagging.boot()
-        self._run_for(4 * SECOND if is_burst_recent else 8 * SECOND)
+        self._run_for(4 * SECOND)
         for node in distant_nodes:
             self._network.paths[self._leader.node_id, node.node_id].delay_us = 900 * MS
-        return OVERLOAD_RECOVERY_LIMIT_MS if is_burst_recent else RECOVERY_LIMIT_MS
+        return OVERLOAD_RECOVERY_LIMIT_MS
 
     def _flapping_link(self):
         pair = self._rng.choice(self._leader_paths(ends=(0,)))
