@@ -2,8 +2,8 @@
 
     spike.py asyncio|sync|req EXAMPLE_FILE ENDPOINTS KEY RATE CLIENTS
 
-../sick_node/spike.py describes the other arguments, and the output. A blocking client needs a thread per put, so it
-skips a put while `CONCURRENCY` puts are in flight.
+../sick_node/native_spike.py describes the other arguments, and the output. A blocking client needs a thread
+per put, so it skips a put while `CONCURRENCY` puts are in flight.
 """
 
 import asyncio

@@ -23,14 +23,19 @@ from tests.benchmarks.sick_node.disk import Disk
 from tests.benchmarks.sick_node.network import Network, host_address
 from tests.etcd.api.gateway import fetch_status, find_agreed_leader
 from tests.support.compatibility.release import Release
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.credentials.issuer import issue_certificate
 from tests.support.etcd.hosts import (
     Host,
     format_flags,
 )
+from tests.support.host.cgroups import cpu_cgroup, move_processes
 from tests.support.nodes.real_cluster import BOOTSTRAP_WAIT_S
 from tests.support.nodes.real_node import list_process_tree, send_signal, until
 
 ETCD_PORT, NATIVE_PORT, PEER_PORT = 2379, 7750, 7650
+ETCD_TLS_PORT = 2381
+"""With TLS, `ETCD_PORT` stays plain, because the benchmark observes the nodes through it."""
 
 NodeProgram = Release | Path
 """A version of danube-raft, or the executable of etcd."""
@@ -43,11 +48,18 @@ def build_environment(variables: dict[str, str]) -> dict[str, str]:
 
 @contextmanager
 def create_cluster(
-    programs: Sequence[NodeProgram], log_dir: Path, settings: dict[str, str] | None = None, client_count: int = 1
+    programs: Sequence[NodeProgram],
+    log_dir: Path,
+    settings: dict[str, str] | None = None,
+    client_count: int = 1,
+    *,
+    has_tls: bool = False,
 ) -> Iterator[Cluster]:
     """Start one node for each program, with `settings` in its environment. Only the logs remain afterwards."""
     with ExitStack() as stack, closing(asyncio.new_event_loop()) as loop:
         cluster = Cluster(programs, log_dir, settings or {}, client_count, loop, stack)
+        if has_tls:
+            cluster.enable_tls()
         thread = threading.Thread(target=loop.run_forever, name="disks and links")
         thread.start()
         try:
@@ -81,6 +93,7 @@ class Cluster:
         self._stack = stack
         self._programs = programs
         self._settings = settings
+        self.ca_file = ""
         self.data_dir = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         self._running: dict[int, subprocess.Popen] = {}
         self._hosts = [
@@ -89,6 +102,31 @@ class Cluster:
         initial_cluster = ",".join(f"{host.name}={host.peer_url}" for host in self._hosts)
         for node, host in enumerate(self._hosts):
             host.flags |= {"data-dir": self.data_dir / str(node), "initial-cluster": initial_cluster}
+
+    def enable_tls(self) -> None:
+        """Let nodes that start from now on serve etcd's clients with TLS too, and allow `auth enable`."""
+        authority = issue_certificate(self.data_dir, "ca", basicConstraints="critical,CA:TRUE")
+        addresses = ",".join(f"IP:{host_address(node)}" for node in self.nodes)
+        certificate = issue_certificate(self.data_dir, "node", authority, subjectAltName=addresses)
+        self.ca_file = str(authority.file)
+        self._settings = self._settings | {
+            "DANUBE_RAFT_ETCD_CERT_FILE": str(certificate.file),
+            "DANUBE_RAFT_ETCD_KEY_FILE": str(certificate.key_file),
+            "DANUBE_RAFT_CLUSTER_KEY_FILE": str(ClusterKeys(self.data_dir / "cluster.key").path),
+            "DANUBE_RAFT_ETCD_ACCESS_RULES": "true",
+        }
+        for node, host in enumerate(self._hosts):
+            host.flags["listen-client-urls"] += f",{self.etcd_url(node)}"
+            host.flags |= {"cert-file": certificate.file, "key-file": certificate.key_file}
+
+    def etcd_url(self, node: int) -> str:
+        """The URL of a node for etcd's clients."""
+        return f"https://{host_address(node)}:{ETCD_TLS_PORT}" if self.ca_file else self._hosts[node].client_url
+
+    def limit_cpus(self, millicores: int, cgroups: ExitStack) -> None:
+        """Give each running node a CPU quota. `cgroups` must close after the nodes have exited."""
+        for node in self._running:
+            move_processes(self.list_processes(node), cgroups.enter_context(cpu_cgroup(millicores)))
 
     def start(self, node: int) -> None:
         """Start a node, without waiting for it."""
@@ -170,10 +208,11 @@ class Cluster:
 
     def _build_danube_command(self, node: int) -> list[str]:
         return [
-            *(sys.executable, "-m", "danube_raft_cli", "node", "start", "--insecure"),
+            *(sys.executable, "-m", "danube_raft_cli", "node", "start"),
+            *(() if self.ca_file else ("--insecure",)),
             f"--data-dir={self.data_dir / str(node)}",
             f"--raft-listen={host_address(node)}:{PEER_PORT}",
             f"--client-listen={host_address(node)}:{NATIVE_PORT}",
-            f"--etcd-listen={host_address(node)}:{ETCD_PORT}",
+            f"--etcd-listen={self._hosts[node].flags['listen-client-urls']}",
             "--seed-nodes=" + ",".join(f"{host_address(peer)}:{PEER_PORT}" for peer in self.nodes),
         ]

@@ -1,16 +1,34 @@
-"""`scripts/bench spike`: clients with leases offer more puts than the nodes' CPU quota allows. Requires root.
+"""`scripts/bench spike`: clients with leases offer more calls than the nodes' CPU quota allows. Requires root.
 
 A run first measures the best rate in a closed loop. The clients then offer a multiple of it, whether or not earlier
-puts have completed, while one more client sends five puts per second. A seed draws the number of clients, the quota and
+calls have completed, while a light client sends five puts per second. A seed draws the number of clients, the quota and
 the multiple. Without seeds, six clients offer twice the best rate to nodes with 0.1 cores.
 
-columns:
-  successes      puts per second in the spike's second half, as a share of the best rate; the target is 80 %
-  requests/put   what the nodes received, per put that a client sent
-  lost           leases of 10 s that their holders reported as lost; the target is 0
-  recovery       from the end of the spike until the light client's puts take under 1.5 s; the target is 10 s
+kinds of load on the etcd port (by default, each Go client connects to all three nodes, with deadlines of 5 s):
+  puts, gets, txns  puts of 100 bytes; linearizable gets; Kubernetes' transactions (compare the revision, put, else get)
+  mix               a third of each
+  one-connection    puts of one client, whose only endpoint is the leader
+  many-connections  puts of 100 clients, on 300 connections
+  tls-tokens        puts over TLS, of a user with a token
+  no-deadline       puts without a deadline, which stay in flight after the spike
+  grpcio            puts through gRPC's C core, to nodes with a lower quota, because Python starts fewer calls
+  gateway           puts through the JSON gateway, on up to 3,000 connections; it has no targets
 
-The exit code is 1 if a run fails, or this checkout misses a target.
+columns, with the range of all rounds:
+  multiple       the rate that the clients really offered, divided by the best rate
+  successes      calls per second in the spike's second half, as a share of the best rate; the target is 80 %, and 50 %
+                 beyond five times the best rate
+  rejected       the share of the offered calls that got `too many requests` during the spike
+  requests/put   what the nodes received, per put that a native client sent
+  lost           leases of 10 s that their holders reported as lost; the target is 0
+  light          the light client's puts during the spike: how many failed (the target is 0), and the slowest
+  watch          the longest time from the start of such a put until a watch at each node has delivered it
+  recovery       from the end of the spike until the light client's puts take under 1.5 s; the target is 10 s, and 3 s
+                 on the etcd port, where `inf` means more than 13 s
+  own recovery   the recovery of light puts on the overloading connections, with the same target
+
+The exit code is 1 if a run fails, or this checkout misses a target. On the etcd port, it must also be offered at least
+90 % of the multiple.
 """
 
 from __future__ import annotations
@@ -18,165 +36,95 @@ from __future__ import annotations
 import argparse
 import itertools
 import math
-import random
 import sys
 import tempfile
-import threading
-import time
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
 
-import zmq
-
-from danube_raft.wire import client as wire
-from danube_raft.wire.cluster_operations import StatusOp
 from tests.benchmarks import build
-from tests.benchmarks.results import Run
+from tests.benchmarks.results import Results, Run
 from tests.benchmarks.sick_node.batch import Job, run_jobs
-from tests.benchmarks.sick_node.client_log import OK, ClientLog, parse_log
-from tests.benchmarks.sick_node.cluster import ETCD_PORT, NATIVE_PORT, Cluster, create_cluster
-from tests.benchmarks.sick_node.measurement import BATCH_START_WAIT_S, LoadProgram, Setup, run_loads
-from tests.benchmarks.sick_node.network import host_address
-from tests.benchmarks.sick_node.overload import POLL_S, find_recovery_s
+from tests.benchmarks.sick_node.cluster import ETCD_PORT, NATIVE_PORT
+from tests.benchmarks.sick_node.etcd_load import build_go_load
+from tests.benchmarks.sick_node.etcd_spike import measure_etcd_spike
+from tests.benchmarks.sick_node.measurement import LoadProgram, Setup
+from tests.benchmarks.sick_node.native_spike import measure_native_spike
 from tests.benchmarks.sick_node.report import GO, RELEASE, REQ, format_markdown
-from tests.benchmarks.systems import DANUBE, ETCD
+from tests.benchmarks.sick_node.spike_cases import KINDS, PUTS, SPIKE_S, Spike, draw_spike
+from tests.benchmarks.systems import DANUBE, ETCD, Figures
 from tests.support.compatibility.release import CHECKOUT, RELEASES, Release, extract_release
-from tests.support.host.cgroups import cpu_cgroup, move_processes
 
 CLIENTS = ("asyncio", "sync", "rust", REQ, GO)
-RAMP_S, CLOSED_LOOP_S, SPIKE_S, MAX_RECOVERY_WAIT_S = 2, 5, 15, 35
-LIGHT_PUTS_PER_S, MAX_NORMAL_LATENCY_S = 5, 1.5
-MIN_SUCCESS_PERCENT, MAX_RECOVERY_S = 80, 10
+MIN_SUCCESS_PERCENT, MAX_MODERATE_FACTOR, MIN_EXTREME_SUCCESS_PERCENT = 80, 5, 50
+MAX_NATIVE_RECOVERY_S, MAX_ETCD_RECOVERY_S = 10, 3
+MIN_OFFERED_FRACTION = 0.9
+COLUMNS = {
+    "best calls/s": ("best_per_s", ".0f"),
+    "offered": ("offered_per_s", ".0f"),
+    "multiple": ("multiple", ".1f"),
+    "successes, %": ("success_percent", ".0f"),
+    "rejected, %": ("rejected_percent", ".0f"),
+    "requests/put": ("requests_per_put", ".2f"),
+    "lost": ("lost_leases", ".0f"),
+    "light failed": ("light_failures", ".0f"),
+    "light slowest, s": ("light_slowest_s", ".1f"),
+    "watch, s": ("watch_delay_s", ".1f"),
+    "recovery, s": ("recovery_s", ".1f"),
+    "own recovery, s": ("own_recovery_s", ".1f"),
+    "terms": ("new_terms", ".0f"),
+}
 
 
-class Spike(NamedTuple):
-    """One case.
-
-    Its load program has the interface `PROGRAM ENDPOINTS KEY RATE CLIENTS`, and the output of `client_log.py`. Each of
-    its clients starts at another endpoint, and holds a lease of 10 s. Together they start puts of 100 bytes at RATE per
-    second, or with 0 keep 600 in flight. The error of a put that never left its client contains "not sent".
-    """
-
-    client_count: int = 6
-    millicores: int = 100
-    factor: float = 2.0
-
-    @property
-    def name(self) -> str:
-        """The case in a table."""
-        return f"{self.client_count} clients, {self.millicores} millicores, {self.factor:g} times"
-
-
-def draw_spike(seed: int) -> Spike:
-    rng = random.Random(f"spike:{seed}")
-    return Spike(rng.randint(2, 30), rng.randint(80, 150), round(rng.uniform(2, 5), 1))
-
-
-def measure_spike(setup: Setup, spike: Spike, log_dir: Path, await_batch: Callable[[], object]) -> list[Run]:
-    """Like `measurement.measure`, for a setup with one client."""
-    (load,) = setup.loads
-
-    def run_load(name: str, puts_per_s: float, client_count: int) -> AbstractContextManager[None]:
-        phase = setup._replace(loads=[load._replace(client=name)], requests_per_s=puts_per_s)
-        return run_loads(cluster, phase, list(cluster.nodes), client_count, log_dir)
-
-    def read_log(name: str) -> ClientLog:
-        return parse_log((log_dir / f"{name}.out").read_text().rpartition("\n")[0])
-
-    with ExitStack() as cgroups, create_cluster(setup.nodes, log_dir) as cluster:
-        cluster.await_leader(BATCH_START_WAIT_S)
-        await_batch()
-        for node in cluster.nodes:
-            move_processes(cluster.list_processes(node), cgroups.enter_context(cpu_cgroup(spike.millicores)))
-        with run_load("closed", 0, spike.client_count):
-            start = time.time() + RAMP_S
-            threading.Event().wait(RAMP_S + CLOSED_LOOP_S)
-        best_per_s = _count_successes(read_log("closed"), start, CLOSED_LOOP_S) / CLOSED_LOOP_S
-        assert best_per_s, "no put succeeded in the closed loop"
-        first_count, first_term = _count_requests(cluster, load), cluster.fetch_term()
-        with run_load("light", LIGHT_PUTS_PER_S, 1):
-            with run_load("spike", spike.factor * best_per_s, spike.client_count):
-                threading.Event().wait(SPIKE_S)
-                end = time.time()
-            recovery_s = math.inf
-            while recovery_s == math.inf and time.time() < end + MAX_RECOVERY_WAIT_S:
-                threading.Event().wait(POLL_S)
-                recovery_s = find_recovery_s(read_log("light").operations, end, MAX_NORMAL_LATENCY_S)
-        request_count = _count_requests(cluster, load) - first_count if recovery_s < math.inf else math.nan
-        new_term_count = cluster.fetch_term() - first_term if recovery_s < math.inf else math.nan
-    logs = read_log("spike"), read_log("light")
-    sent_count = sum("not sent" not in (put.error or "") for log in logs for put in log.operations)
-    figures = {
-        "best_per_s": best_per_s,
-        "offered_per_s": len(logs[0].operations) / SPIKE_S,
-        "success_percent": 100 * _count_successes(logs[0], end - SPIKE_S / 2, SPIKE_S / 2) / (SPIKE_S / 2) / best_per_s,
-        "requests_per_put": request_count / sent_count,
-        "lost_leases": sum(log.lost_lease_count for log in logs),
-        "recovery_s": recovery_s,
-        "new_terms": new_term_count,
-    }
-    return [Run(spike.name, setup.system, figures, len(setup.nodes), load.client)]
-
-
-def _count_successes(log: ClientLog, start: float, duration_s: float) -> int:
-    return sum(put.outcome == OK and 0 <= put.ended_at - start < duration_s for put in log.operations)
-
-
-def _count_requests(cluster: Cluster, load: LoadProgram) -> float:
-    """The requests that all nodes have received, which only the native port reports."""
-    if load.port != NATIVE_PORT:
-        return math.nan
-    count = 0
-    for node in cluster.nodes:
-        # A new context starts its I/O thread in this thread's network namespace.
-        with zmq.Context() as context, context.socket(zmq.REQ) as socket:
-            socket.linger, socket.rcvtimeo = 0, 1_000 * MAX_RECOVERY_WAIT_S
-            socket.connect(f"tcp://{host_address(node)}:{NATIVE_PORT}")
-            socket.send(wire.pack_operation(StatusOp(), 1))
-            (reply,) = wire.unpack_replies(socket.recv())
-            count += StatusOp.read_result(reply[wire.REPLY_RESULT :]).status["requests"]
-    return count
-
-
-def _prepare_setup(system: str, client: str, release: Release) -> Setup:
+def _prepare_setup(system: str, client: str, spike: Spike, release: Release) -> Setup:
     version = release if system == RELEASE else CHECKOUT
     if client == GO:
-        load = LoadProgram(client, [build.build_go_program("spike")], ETCD_PORT, {})
+        load = build_go_load()
+        if spike.kind.uses_grpcio:
+            command = [build.python_with_etcd_client(), build.BENCH_DIR / "python" / "grpcio_spike.py"]
+            load = LoadProgram("grpcio", command, ETCD_PORT, {})
     elif client == "rust":
         load = LoadProgram(client, [build.build_rust_load(version, "spike")], NATIVE_PORT, {})
     else:
         command = [sys.executable, build.BENCH_DIR / "python" / "spike.py", client, build.find_req_example(version)]
         load = LoadProgram(client, command, NATIVE_PORT, version.variables)
-    return Setup(system, [build.build_go_program("server") if system == ETCD else version] * 3, [load], 0, 0, SPIKE_S)
+    nodes = [build.build_go_program("server") if system == ETCD else version] * 3
+    return Setup(system, nodes, [load], 0, 0, spike.duration_s)
 
 
-def _meets_targets(run: Run) -> bool:
-    figures = run.figures
-    is_served = figures["success_percent"] >= MIN_SUCCESS_PERCENT and figures["recovery_s"] <= MAX_RECOVERY_S
-    return is_served and not figures["lost_leases"]
+def meets_targets(spike: Spike, figures: Figures) -> bool:
+    """Whether the figures of a run meet the targets that `--help` lists."""
+    if spike.kind.uses_gateway:
+        return True
+    min_percent = MIN_SUCCESS_PERCENT if spike.factor <= MAX_MODERATE_FACTOR else MIN_EXTREME_SUCCESS_PERCENT
+    if figures["success_percent"] < min_percent or figures["lost_leases"]:
+        return False
+    if "own_recovery_s" not in figures:
+        return figures["recovery_s"] <= MAX_NATIVE_RECOVERY_S
+    was_offered = figures["multiple"] >= MIN_OFFERED_FRACTION * spike.factor
+    has_recovered = max(figures["recovery_s"], figures["own_recovery_s"]) <= MAX_ETCD_RECOVERY_S
+    return was_offered and has_recovered and not figures["light_failures"]
 
 
-def _format_table(runs: Sequence[Run]) -> str:
-    columns = {
-        "best puts/s": "{best_per_s:.0f}",
-        "offered": "{offered_per_s:.0f}",
-        "successes, %": "{success_percent:.0f}",
-        "requests/put": "{requests_per_put:.2f}",
-        "lost": "{lost_leases}",
-        "recovery, s": "{recovery_s:.1f}",
-        "terms": "{new_terms}",
-    }
-    lines = [["case", "store", "client", *columns]]
+def _format_range(runs: Sequence[Run], figure: str, specification: str) -> str:
+    values = sorted(run.figures[figure] for run in runs if not math.isnan(run.figures.get(figure, math.nan)))
+    return " to ".join(dict.fromkeys(format(value, specification) for value in values[:1] + values[-1:]))
+
+
+def format_table(runs: Sequence[Run]) -> str:
+    """One row for all rounds of a case, store and client. A column without any figure is omitted."""
+    rows: dict[tuple[str, str, str], list[Run]] = {}
     for run in runs:
-        cells = [cell.format(**run.figures) if run.figures else "FAILED" for cell in columns.values()]
-        lines.append([run.case, run.system, run.client, *(cell.replace("nan", "") for cell in cells)])
+        rows.setdefault((run.case, run.system, run.client), []).append(run)
+    columns = {title: column for title, column in COLUMNS.items() if _format_range(runs, *column)}
+    lines = [["case", "store", "client", "runs", *columns]]
+    for labels, rounds in rows.items():
+        failed_count = sum(not run.figures for run in rounds)
+        count = f"{len(rounds)}, {failed_count} FAILED" if failed_count else str(len(rounds))
+        lines.append([*labels, count, *(_format_range(rounds, *column) for column in columns.values())])
     return format_markdown(lines)
 
 
-def main(arguments: Sequence[str]) -> int:
-    """Run the command, and return its exit code."""
+def _parse_options(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="scripts/bench spike", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -184,18 +132,57 @@ def main(arguments: Sequence[str]) -> int:
     add("seeds", nargs="*", type=int, metavar="SEED", help="the seeds of random cases")
     add("--stores", nargs="+", choices=(DANUBE, RELEASE, ETCD), default=[DANUBE], help="etcd gets only the Go client")
     add("--release", choices=RELEASES, default=list(RELEASES)[-1], help="the release (default: %(default)s)")
-    add("--clients", nargs="+", choices=CLIENTS, default=CLIENTS[:1], help="the clients (default: asyncio)")
+    add("--clients", nargs="+", choices=CLIENTS, help="the clients (default: asyncio, or go with --loads)")
+    add("--loads", nargs="+", choices=(*KINDS, "all"), metavar="KIND", help="kinds of load, or all (default: puts)")
+    add("--factor", type=float, metavar="N", help="the multiple of the best rate, in all cases")
+    add("--millicores", type=int, metavar="N", help="the quota of each node, in all cases")
+    add("--seconds", type=float, default=SPIKE_S, metavar="S", help="the length of a spike (default: %(default)s)")
+    add("--rounds", type=int, default=1, metavar="N", help="runs of each case, with alternating stores (default: 1)")
     add("--jobs", type=int, default=1, metavar="N", help="number of runs at a time (default: 1)")
     add("--logs", type=Path, metavar="DIR", help="keep the logs of all runs, not only of failed runs")
+    add("--json", type=Path, metavar="FILE", help="record the figures of each run")
     options = parser.parse_args(arguments)
+    for name in ("factor", "millicores", "seconds", "rounds"):
+        if getattr(options, name) is not None and getattr(options, name) <= 0:
+            parser.error(f"--{name} must be positive")
+    options.clients = options.clients or [GO if options.loads else CLIENTS[0]]
+    if options.loads and GO not in options.clients:
+        parser.error("--loads applies to the etcd port: add go to --clients")
+    options.loads = list(KINDS) if "all" in (options.loads or ()) else options.loads or [PUTS]
+    return options
+
+
+def _list_spikes(options: argparse.Namespace) -> list[Spike]:
+    fields = {"factor": options.factor, "millicores": options.millicores, "duration_s": options.seconds}
+    fixed_fields = {name: value for name, value in fields.items() if value}
     spikes = list(map(draw_spike, options.seeds)) or [Spike()]
+    return [spike.with_kind(kind)._replace(**fixed_fields) for spike in spikes for kind in options.loads]
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run the command, and return its exit code."""
+    options = _parse_options(arguments)
+    results, is_success = Results(options.json, seconds=options.seconds), True
     with tempfile.TemporaryDirectory() as directory:
         release = extract_release(options.release, Path(directory)) if RELEASE in options.stores else CHECKOUT
         jobs = [
-            Job(measure_spike, _prepare_setup(system, client, release), spike, logs=options.logs)
-            for spike, client, system in itertools.product(spikes, options.clients, options.stores)
-            if system != ETCD or client == GO
+            Job(
+                measure_etcd_spike if client == GO else measure_native_spike,
+                _prepare_setup(system, client, spike, release),
+                spike,
+                round_number,
+                options.logs,
+            )
+            for round_number, spike, client, system in itertools.product(
+                range(options.rounds), _list_spikes(options), options.clients, options.stores
+            )
+            if client == GO or (system != ETCD and spike.kind_name == PUTS)
         ]
-        runs = list(run_jobs(jobs, max(1, options.jobs)))
-    print(_format_table(runs))
-    return 0 if all(run.figures and (run.system != DANUBE or _meets_targets(run)) for run in runs) else 1
+        for run, job in zip(run_jobs(jobs, max(1, options.jobs)), jobs, strict=True):
+            figures = run.figures and run.figures | {
+                "multiple": run.figures["offered_per_s"] / run.figures["best_per_s"]
+            }
+            results.add(run._replace(figures=figures), f"round {run.round + 1}")
+            is_success &= bool(figures) and (run.system != DANUBE or meets_targets(job.case, figures))
+    print(format_table(results.runs))
+    return 0 if is_success else 1

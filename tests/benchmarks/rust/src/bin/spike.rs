@@ -1,6 +1,6 @@
 //! The load of `scripts/bench spike` through the Rust client, of this checkout or of a release.
 //!
-//! `../../../sick_node/spike.py` describes the arguments and the output.
+//! `../../../sick_node/native_spike.py` describes the arguments and the output.
 
 use std::error::Error;
 use std::io::{BufWriter, Write as _};
