@@ -3,6 +3,7 @@
     scripts/bench                          nodes with large data sets, measured against targets
     scripts/bench big-delete               delete 3.4 million keys at once while other clients work
     scripts/bench bulk                     a million keys through put_many and get_many
+    scripts/bench bursts                   bursts that the release serves are still served; has its own --help
     scripts/bench cpu-cost                 CPU time of Kubernetes' requests and of a start, on one node and one etcd
     scripts/bench fleet                    thousands of idle clients, which all return at once; has its own --help
     scripts/bench idle-memory              the memory of an empty, idle member of danube-raft and of etcd
@@ -49,8 +50,8 @@ from tests.benchmarks.node_memory import CgroupUnavailable
 from tests.benchmarks.peak_memory import MEMORY_ROWS, memory_limit, peak_memory
 from tests.benchmarks.results import Results
 from tests.benchmarks.scenarios import SCENARIOS, Measurement
+from tests.benchmarks.sick_node import bursts, overload_report, spike
 from tests.benchmarks.sick_node import command as sick_node
-from tests.benchmarks.sick_node import overload_report, spike
 from tests.benchmarks.sick_node.availability_report import format_summary
 from tests.benchmarks.sick_node.combinations import is_combination
 from tests.benchmarks.sick_node.overload_cases import is_overload_case
@@ -197,6 +198,8 @@ def main() -> int:
         return sick_node.main(sys.argv[2:])
     if sys.argv[1:2] == ["spike"]:
         return spike.main(sys.argv[2:])
+    if sys.argv[1:2] == ["bursts"]:
+        return bursts.main(sys.argv[2:])
     if sys.argv[1:2] == ["fleet"]:
         return fleet.main(sys.argv[2:])
     parser = _build_parser()
