@@ -19,7 +19,7 @@ import grpc
 from aetcd import rpc
 
 TTL_S, RENEWAL_PERIOD_S = 10, 10 / 3
-TICK_S, MAX_CATCH_UP_S = 0.005, 0.25
+TICK_S, MAX_CATCH_UP_S = 0.005, 1
 """A program that lags further skips calls, which the summary shows as a lower offered rate."""
 
 

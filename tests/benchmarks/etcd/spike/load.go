@@ -13,7 +13,7 @@ import (
 const (
 	tick = 2 * time.Millisecond
 	// A program that lags further skips calls, which the summary shows as a lower offered rate.
-	maxCatchUp = 250 * time.Millisecond
+	maxCatchUp = time.Second
 )
 
 type load struct {
