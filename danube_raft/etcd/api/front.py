@@ -47,11 +47,13 @@ from danube_raft.etcd.api.snapshot import SnapshotCalls
 from danube_raft.etcd.api.websocket_gateway import WebSocketCall, serve_websocket
 from danube_raft.etcd.grpc.call import GrpcCall, Rpc, Status
 from danube_raft.etcd.grpc.exchange import Exchange
+from danube_raft.etcd.grpc.held_requests import NO_QUEUES, QueueByPath
 from danube_raft.etcd.grpc.http1 import is_websocket_request
 from danube_raft.version import ETCD_VERSION
 from danube_raft.wire.address import split_host_port
 from danube_raft.wire.client import REPLY_RESULT, REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp
+from danube_raft.wire.declarations import READ, WRITE
 
 JSON_REQUIRE_LEADER_HEADER = f"grpc-metadata-{REQUIRE_LEADER_HEADER}"
 LEADERLESS_GRACE_S: Final = 3.0
@@ -84,8 +86,27 @@ UNARY_METHODS: Final[Mapping[str, Service]] = {
     "/v3electionpb.Election/Resign": election.resign,
 }
 """Unary methods: one request, one response."""
+QUEUE_KIND_BY_PATH: Final[Mapping[str, str]] = {
+    "/etcdserverpb.KV/Range": READ,
+    "/etcdserverpb.KV/Put": WRITE,
+    "/etcdserverpb.KV/DeleteRange": WRITE,
+    "/etcdserverpb.KV/Txn": WRITE,
+    "/etcdserverpb.Lease/LeaseGrant": WRITE,
+    "/etcdserverpb.Lease/LeaseTimeToLive": WRITE,
+    "/etcdserverpb.Lease/LeaseLeases": WRITE,
+    "/v3lockpb.Lock/Lock": WRITE,
+    "/v3lockpb.Lock/Unlock": WRITE,
+    "/v3electionpb.Election/Campaign": WRITE,
+    "/v3electionpb.Election/Proclaim": WRITE,
+    "/v3electionpb.Election/Leader": READ,
+    "/v3electionpb.Election/Resign": WRITE,
+}
+"""The calls that wait in an overload. Streams, revocations, logins, probes and administration never do."""
 HANDLERS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
-    **{path: partial(serve_unary, service) for path, service in UNARY_METHODS.items()},
+    **{
+        path: partial(serve_unary, service, queue_kind=QUEUE_KIND_BY_PATH.get(path))
+        for path, service in UNARY_METHODS.items()
+    },
     "/etcdserverpb.Cluster/MemberAdd": partial(cluster.serve_member_change, cluster.add_member),
     "/etcdserverpb.Cluster/MemberRemove": partial(cluster.serve_member_change, cluster.remove_member),
     "/etcdserverpb.Cluster/MemberUpdate": partial(cluster.serve_member_change, cluster.update_member),
@@ -119,12 +140,19 @@ class EtcdRouter:
         self._callers = Callers(link, has_cluster_key)
         self._health_service = Health()
         self.redirects = Redirects()
+        self._paths_by_queue = {
+            queue: {path: queue for path, path_kind in QUEUE_KIND_BY_PATH.items() if path_kind == kind}
+            for kind, queue in link.call_queues.items()
+        }
+
+        for queue in link.call_queues.values():
+            queue.can_node_serve = self._can_node_serve
 
         txn_service: Service = partial(txn.txn, max_txn_ops=link.config.max_txn_ops)
         self._handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
             **HANDLERS,
             **AuthService().handlers,
-            "/etcdserverpb.KV/Txn": partial(serve_unary, txn_service),
+            "/etcdserverpb.KV/Txn": partial(serve_unary, txn_service, queue_kind=WRITE),
             "/etcdserverpb.Lease/LeaseKeepAlive": partial(
                 self.redirects.serve_keep_alive, lease.KeepAliveCalls().serve
             ),
@@ -156,6 +184,17 @@ class EtcdRouter:
         self._leader_lost_at = 0.0
         self._last_leader_id = 0
         self._last_leader_term = 0
+
+    def _can_node_serve(self) -> bool:
+        return self.has_leader and not self.redirects.is_active
+
+    def find_queues(self, connection: object) -> QueueByPath:
+        """Return the methods whose new calls must wait before they are parsed, each with its queue."""
+        queue_by_path = NO_QUEUES
+        for queue, paths in self._paths_by_queue.items():
+            if queue.must_wait(connection):
+                queue_by_path = {**queue_by_path, **paths}
+        return queue_by_path
 
     def serve(self, exchange: Exchange) -> None:
         """Serve a request."""

@@ -11,6 +11,7 @@ import os
 import sys
 from collections.abc import Coroutine
 from functools import partial
+from time import monotonic
 from typing import Any
 
 from danube_raft.errors import DanubeRaftError
@@ -116,7 +117,9 @@ class _EtcdProcess:
         connections_max = max_etcd_connections(read_descriptor_limit(), boot.config.connections_max)
         find_user = partial(certificate_user, prefers_last=boot.config.access_policy.uses_last_common_name)
         describe_rejection = self._certificates.describe_rejection
-        self._grpc_port = GrpcPort(self._router.serve, connections_max, find_user, describe_rejection)
+        self._grpc_port = GrpcPort(
+            self._router.serve, connections_max, find_user, describe_rejection, find_queues=self._router.find_queues
+        )
         memory.configure_port(self._grpc_port)
         self._monitoring_port = create_monitoring_port(describe_rejection)
 
@@ -260,6 +263,7 @@ class _EtcdProcess:
                 "etcd_connections": self._grpc_port.connection_count,
                 "etcd_connections_max": self._grpc_port.connections_max,
                 **self._certificates.report,
+                **self._node_link.rejections.report(monotonic()),
             }
             self._supervisor_edge.send([ProgressReport(report_count), StatusReport(status)])
             await asyncio.sleep(self._config.progress_ms / 1_000)

@@ -25,6 +25,8 @@ from functools import partial
 from time import monotonic
 from typing import Any, NamedTuple, TypeAlias
 
+from danube_raft.errors import Overloaded, Timeout, Uncertain
+from danube_raft.etcd.api.flow.call_queue import TOO_MANY_REQUESTS, ParsedCall, StartedCall
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.flow.client_ids import assign_client_id
 from danube_raft.etcd.api.flow.node_link import CONNECTION_LOST_REPLY, NodeLink
@@ -64,6 +66,7 @@ _WATCH_POLL_OP_NAME = WatchPollOp.declaration.name
 """The operation with which a procedure waits for changes by other clients."""
 _CANCELLABLE_READ_OP_NAMES = tuple(op.declaration.name for op in (RangeOp, LockWaiterOp, LeadershipPollOp))
 """The reads whose result is dropped once the client is gone."""
+_OVERLOAD_CODES = (Timeout.code, Uncertain.code, Overloaded.code)
 
 log = logging.getLogger("danube_raft.etcd")
 _denial_limiter = LogRateLimiter(log, DENIAL_SUMMARY_FORMAT)
@@ -207,6 +210,8 @@ class Execution:
     node_timeout_ms: int = NODE_REQUEST_TIMEOUT_MS
     write_error: EtcdError | None = None
     """Fails the procedure instead of its first write."""
+    slot: StartedCall | None = None
+    """Its place in a window, which it leaves before it waits for anything but the node's capacity."""
     _turn: Turn | None = None
     _is_cleaning_up: bool = False
     _is_cancelled: bool = False
@@ -224,6 +229,11 @@ class Execution:
         The procedure runs to completion, but its waits and unsent requests fail immediately, except for a cleanup.
         """
         self._is_cancelled = True
+        if self.slot is not None:
+            self.slot.queue.record_loss(self.slot)
+        if self._turn is not None:
+            self._turn.record_loss()
+
         if self._last_op_name == _WATCH_POLL_OP_NAME:
             self._client.link.abandon(self._request_id)
         elif self._turn is not None and self._turn.resume is not None:
@@ -256,6 +266,7 @@ class Execution:
                 node_request = self._procedure.throw(self.write_error)
         except StopIteration as stop:
             self._last_op_name = ""
+            self._leave_window()
             turn = self._turn
             self._turn = None
             self._on_result(stop.value if turn is None else TurnResult(stop.value, turn))
@@ -275,16 +286,35 @@ class Execution:
         if isinstance(error, _AdminRequiredError):
             error.log_denial(self._client.host or THIS_NODE.host)
         self._last_op_name = ""
+
+        # Without a deadline, the node's own timeout says nothing about the patience of the client.
+        has_timed_out = error.code in _OVERLOAD_CODES and not self._is_cancelled
+        if has_timed_out and self.deadline is not None:
+            if self.slot is not None:
+                self.slot.queue.record_loss(self.slot)
+            if self._turn is not None:
+                self._turn.record_loss()
+
+        self._leave_window(has_timed_out=has_timed_out)
         if self._turn is not None:
-            self._turn.release()
-            if self._is_cancelled or (self.deadline is not None and self.deadline <= monotonic()):
-                self._turn.lane.lifo.record_loss(self._turn.exchange.connection)
+            turn = self._turn
+            self._turn = None
+            turn.release()
         self._on_error(error)
+
+    def _leave_window(self, *, has_timed_out: bool = False) -> None:
+        if self.slot is not None:
+            slot = self.slot
+            self.slot = None
+            is_lost = has_timed_out or self._is_cancelled
+            has_reached_node = self._request_id != 0
+            slot.queue.leave(slot, has_succeeded=has_reached_node and not is_lost, is_lost=is_lost)
 
     def _take_turn(self, turn_request: TakeTurn) -> None:
         assert self._exchange is not None
         lane = self._client.link.lanes[turn_request.lane_name]
         self._last_op_name = ""
+        self._leave_window()
         if self._is_cancelled:
             self.step(CONNECTION_LOST_REPLY)
             return
@@ -323,8 +353,11 @@ class Execution:
         if timeout_ms is None:
             timeout_ms = min(remaining_ms, self.node_timeout_ms)
             call_deadline = now + remaining_ms / 1_000
-        elif timeout_ms == WAIT_UNTIL_CLIENT_DEADLINE:
-            timeout_ms = remaining_ms
+        else:
+            # A request with a timeout of its own waits for other clients, or for work that is paced.
+            self._leave_window()
+            if timeout_ms == WAIT_UNTIL_CLIENT_DEADLINE:
+                timeout_ms = remaining_ms
 
         if user is OBSERVER:
             user = self._client.observer
@@ -338,7 +371,7 @@ class Execution:
             client_id = assign_client_id(self._exchange.connection if self._turn is None else self._turn.lane)
 
         self._request_id = self._client.link.request(
-            caller, op_name, operation, on_reply, consistency, timeout_ms, client_id, call_deadline
+            caller, op_name, operation, on_reply, consistency, timeout_ms, client_id, call_deadline, self.slot
         )
         self._last_op_name = op_name
 
@@ -370,15 +403,22 @@ def require_admin(action: str) -> Generator[NodeRequest, WireReply, None]:
         raise _AdminRequiredError(identity["user"], action)
 
 
-def serve_unary(service: Service, call: Rpc, client: Client) -> None:
-    """Serve a unary call."""
+def serve_unary(service: Service, call: Rpc, client: Client, queue_kind: str | None = None) -> None:
+    """Serve a unary call. With `queue_kind`, it takes its turn in that queue of `NodeLink.call_queues`."""
+    queue = None if queue_kind is None else client.link.call_queues[queue_kind]
 
     def on_request(request: Any) -> None:
         # A unary call has one message. Once work has started, later input must cause neither more work nor an error.
         call.on_message = ignore
         call.on_end = ignore
+        call.exchange.is_working = True
+        if queue is not None and queue.must_wait(call.exchange.connection):
+            ParsedCall(call, partial(start, request)).wait_in(queue)
+        else:
+            start(request)
+
+    def start(request: Any) -> None:
         exchange = call.exchange
-        exchange.is_working = True
         try:
             timeout_ms = exchange.headers.timeout_ms or MAX_REQUEST_DURATION_MS
             execution = Execution(client, service(request), on_result, on_error, timeout_ms, exchange)
@@ -389,6 +429,8 @@ def serve_unary(service: Service, call: Rpc, client: Client) -> None:
         execution.deadline = exchange.deadline
         execution.node_timeout_ms += exchange.message_bytes // REQUEST_BYTES_PER_ADDED_MS
         execution.write_error = find_write_size_error(exchange.message_bytes, client.link.config)
+        if queue is not None:
+            execution.slot = queue.enter(exchange)
         exchange.on_close = execution.cancel
         execution.step(None)
 
@@ -399,6 +441,8 @@ def serve_unary(service: Service, call: Rpc, client: Client) -> None:
             call.finish(response.SerializeToString())
 
     def on_error(error: EtcdError) -> None:
+        if error.text == TOO_MANY_REQUESTS:
+            client.link.rejections.record(call.exchange.caller.host)
         call.finish(status=error.status, text=error.text)
 
     def on_end() -> None:

@@ -8,6 +8,7 @@
     http2.py        an HTTP/2 connection: frames and limits                         ─┐ both create an `Exchange`
     http1.py        an HTTP/1.1 connection, built on h11                            ─┘ for each request
     websocket.py    an HTTP/1.1 connection after its upgrade to WebSocket
+    held_requests.py    the HTTP/2 requests that wait before they are parsed
     streams.py      HTTP/2 responses and their flow control
     headers.py      HPACK header blocks
     frames.py       the frames and error codes of RFC 9113

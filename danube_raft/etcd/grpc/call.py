@@ -60,6 +60,16 @@ def describe_oversized_message(size_bytes: int, max_bytes: int) -> str:
     return f"grpc: received message larger than max ({size_bytes} vs. {max_bytes})"
 
 
+def _build_trailers(status: Status, text: str) -> dict[str, str]:
+    message_trailer = {"grpc-message": quote(text, safe=_PERCENT_ENCODING_SAFE_CHARS)} if text else {}
+    return {"grpc-status": str(int(status)), **message_trailer}
+
+
+def encode_error(status: Status, text: str) -> bytes:
+    """The only header block of a call that fails before it has sent anything."""
+    return encode_header_block({":status": "200", **_RESPONSE_HEADERS, **_build_trailers(status, text)})
+
+
 def _decompress(data: bytes, encoding: str, max_bytes: int) -> bytes:
     """Decompress a message, but never to more than `max_bytes`. Raises _DecompressionError."""
     if encoding == "identity":
@@ -242,6 +252,5 @@ class GrpcCall:
 
         if message is not None:
             self.send(message)
-        message_trailer = {"grpc-message": quote(text, safe=_PERCENT_ENCODING_SAFE_CHARS)} if text else {}
         # A gRPC client retries a failed call only if no headers came before the status.
-        exchange.finish_trailers_only(_RESPONSE_HEADERS, {"grpc-status": str(int(status)), **message_trailer})
+        exchange.finish_trailers_only(_RESPONSE_HEADERS, _build_trailers(status, text))

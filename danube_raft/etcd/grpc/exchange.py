@@ -49,6 +49,7 @@ class Exchange(ABC):
     """The identity of the connection."""
 
     __slots__ = (
+        "arrived_at",
         "caller",
         "deadline",
         "deadline_timer",
@@ -63,10 +64,12 @@ class Exchange(ABC):
         "on_sent",
     )
 
-    def __init__(self, headers: Headers, caller: Caller) -> None:
+    def __init__(self, headers: Headers, caller: Caller, arrived_at: float | None = None) -> None:
         self.headers = headers
         self.caller = caller
-        self.deadline = None if headers.timeout_ms is None else monotonic() + headers.timeout_ms / 1_000
+        self.arrived_at = monotonic() if arrived_at is None else arrived_at
+        """The monotonic time at which the headers arrived."""
+        self.deadline = None if headers.timeout_ms is None else self.arrived_at + headers.timeout_ms / 1_000
         """The monotonic time at which the client gives up, if it has sent a timeout."""
         self.is_finished = False
         """Whether the response is complete or aborted, so that nothing more can be sent."""

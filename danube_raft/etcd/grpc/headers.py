@@ -2,13 +2,14 @@
 
 The server advertises a dynamic table size of 0. Once a client has dropped its table, identical blocks decode to
 identical headers. Clients repeat the same blocks, so nearly all of them are served from a cache. Only the deadline
-varies between requests, so it is removed before the lookup and decoded separately. A client that keeps its table is
-still served, at a higher CPU cost.
+varies between requests, so a new block is looked up again without it, and the deadline is decoded separately. A client
+that keeps its table is still served, at a higher CPU cost.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from typing import ClassVar, Final, NamedTuple
 
 import hpack
@@ -18,7 +19,8 @@ from hpack.huffman_table import decode_huffman
 from danube_raft.etcd.grpc.frames import ConnectionFault, ErrorCode
 from danube_raft.etcd.grpc.limits import MAX_HEADER_BYTES
 
-MAX_CACHE_BLOCKS = 4_096
+MAX_CACHE_BLOCKS = 8_192
+MAX_CACHED_TIMEOUTS: Final = 8_192
 MAX_CACHED_BLOCK_BYTES = 1_024
 """Longer blocks are not cached."""
 TABLE_SIZE_UPDATE_PREFIX = 0x20
@@ -58,37 +60,48 @@ _ENCODED_TIMEOUT_HEADER: Final = _huffman_encode_name(TIMEOUT_HEADER)
 class HeaderDecoder:
     """Decodes the header blocks of one connection, which must be passed in order."""
 
-    _cache: ClassVar[dict[bytes, Headers]] = {}
+    cache: ClassVar[dict[bytes, Headers]] = {}
+    """By block. It is valid for the connections without a dynamic table."""
 
     def __init__(self) -> None:
         self._decoder = hpack.Decoder(MAX_HEADER_BYTES)
-        self._has_dynamic_table = True
+        self.has_dynamic_table = True
 
     def decode(self, block: bytes) -> Headers:
         """The headers of a block. Raises ConnectionFault."""
-        if self._has_dynamic_table and block.startswith(ZERO_TABLE_SIZE_UPDATE):
+        if self.has_dynamic_table and block.startswith(ZERO_TABLE_SIZE_UPDATE):
             # The client drops its table with its first request, so the cache can serve the rest of that block.
             self._decode_uncached(ZERO_TABLE_SIZE_UPDATE)
             block = block[1:]
-        if self._has_dynamic_table or not block or block[0] & 0xE0 == TABLE_SIZE_UPDATE_PREFIX:
+        if self.has_dynamic_table or not block or block[0] & 0xE0 == TABLE_SIZE_UPDATE_PREFIX:
             return self._decode_uncached(block)
-
-        headers = self._cache.get(block)
-        if headers is not None:
+        if (headers := self.cache.get(block) or self.find_by_other_timeout(block)) is not None:
             return headers
 
         block_without_timeout, timeout_ms = _extract_timeout_header(block)
-        headers = self._cache.get(block_without_timeout)
-        if headers is None:
-            headers = self._decode_uncached(block_without_timeout)
-            if len(block_without_timeout) <= MAX_CACHED_BLOCK_BYTES:
-                if len(self._cache) >= MAX_CACHE_BLOCKS:
-                    self._cache.clear()
-                self._cache[block_without_timeout] = headers
-
+        headers = self._decode_uncached(block_without_timeout)
+        self._add_to_cache(block_without_timeout, headers)
         if timeout_ms is None:
             return headers
         return Headers(headers.fields, headers.is_valid, timeout_ms)
+
+    def find_by_other_timeout(self, block: bytes) -> Headers | None:
+        """The headers of a block that is not in `cache`, if a block that differs only in its timeout was decoded."""
+        block_without_timeout, timeout_ms = _extract_timeout_header(block)
+        headers = self.cache.get(block_without_timeout)
+        if headers is None:
+            return None
+        headers = Headers(headers.fields, headers.is_valid, timeout_ms)
+        if len(self.cache) < MAX_CACHE_BLOCKS // 2:
+            # Variants must leave room for the blocks that cost a hundred times as much to decode.
+            self._add_to_cache(block, headers)
+        return headers
+
+    def _add_to_cache(self, block: bytes, headers: Headers) -> None:
+        if len(block) <= MAX_CACHED_BLOCK_BYTES:
+            if len(self.cache) >= MAX_CACHE_BLOCKS:
+                self.cache.clear()
+            self.cache[block] = headers
 
     def _decode_uncached(self, block: bytes) -> Headers:
         try:
@@ -98,7 +111,7 @@ class HeaderDecoder:
         except (hpack.HPACKError, UnicodeDecodeError):
             raise ConnectionFault(ErrorCode.COMPRESSION_ERROR, "the headers cannot be decoded") from None
 
-        self._has_dynamic_table = self._decoder.header_table_size > 0
+        self.has_dynamic_table = self._decoder.header_table_size > 0
         values_by_name = dict(fields)
         return Headers(values_by_name, _is_valid_request(fields), parse_timeout(values_by_name.get(TIMEOUT_HEADER, "")))
 
@@ -118,16 +131,21 @@ def _extract_timeout_header(block: bytes) -> tuple[bytes, int | None]:
         return block, None
 
     end_offset = length_offset + 1 + (block[length_offset] & 0x7F)
-    value = block[length_offset + 1 : end_offset]
-    try:
-        text = (decode_huffman(value) if block[length_offset] & 0x80 else value).decode()
-    except (hpack.HPACKError, UnicodeDecodeError):
-        return block, None
-
-    timeout_ms = parse_timeout(text)
+    timeout_ms = _decode_timeout(block[length_offset:end_offset])
     if timeout_ms is None:
         return block, None
     return block[: name_offset - 1] + block[end_offset:], timeout_ms
+
+
+@lru_cache(MAX_CACHED_TIMEOUTS)
+def _decode_timeout(literal: bytes) -> int | None:
+    """Convert a timeout with its length prefix to milliseconds. Returns None if it is invalid."""
+    value = literal[1:]
+    try:
+        text = (decode_huffman(value) if literal[0] & 0x80 else value).decode()
+    except (hpack.HPACKError, UnicodeDecodeError):
+        return None
+    return parse_timeout(text)
 
 
 def parse_timeout(text: str) -> int | None:

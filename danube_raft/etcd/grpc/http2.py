@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from time import monotonic
 from typing import NamedTuple
 
 from danube_raft.etcd.grpc import frames, limits
@@ -25,6 +26,7 @@ from danube_raft.etcd.grpc.frames import (
     strip_padding,
 )
 from danube_raft.etcd.grpc.headers import HeaderDecoder
+from danube_raft.etcd.grpc.held_requests import FindQueues, HeldRequest, HeldRequests, find_no_queues
 from danube_raft.etcd.grpc.streams import INITIAL_WINDOW_BYTES, Stream, Streams
 
 _SETTINGS_PAYLOAD = b"".join(
@@ -55,6 +57,7 @@ class Http2(Streams):
         serve: RequestHandler,
         caller: Caller = UNKNOWN_CALLER,
         write_later: Callable[[bytes], None] | None = None,
+        find_queues: FindQueues = find_no_queues,
     ) -> None:
         """`write_later` is like `write`, but may delay its bytes to coalesce them with the next write."""
         super().__init__(write, caller)
@@ -67,15 +70,28 @@ class Http2(Streams):
 
         self._request_handler = serve
         self._header_decoder = HeaderDecoder()
+        self._find_queues = find_queues
+        self._held = HeldRequests(self, self._header_decoder)
+        """A request is either here or in `streams`."""
+        self._received_at = 0.0
         self._buffer = b""
         self.has_received_opening = False
         """Whether the preface has arrived."""
-        self._last_stream_id = 0
+        self.last_stream_id = 0
         """The highest stream ID that the client has opened."""
         self._bytes_since_window_update = 0
         """Bytes received since the last WINDOW_UPDATE for the connection."""
         self._partial_headers: _PartialHeaders | None = None
         self._is_draining = False
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no request is in flight."""
+        return not (self.streams or self._held.by_stream_id)
+
+    def connection_lost(self) -> None:
+        self._held.connection_lost()
+        super().connection_lost()
 
     def refresh_rate_limits(self) -> bool:
         """Advance the time-based limits by one second. Returns whether they have fully recovered."""
@@ -103,13 +119,14 @@ class Http2(Streams):
 
     def send_goaway(self, code: ErrorCode, reason: str = "") -> None:
         """Send GOAWAY, with the reason if it reports a connection error."""
-        payload = UINT32.pack(self._last_stream_id) + UINT32.pack(code) + reason.encode()
+        payload = UINT32.pack(self.last_stream_id) + UINT32.pack(code) + reason.encode()
         self.write(pack_frame(FrameType.GOAWAY, flags=0, stream_id=0, payload=payload))
 
     # ---------------------------------------------------------------- receiving
 
     def receive(self, data: bytes) -> None:
         """Process bytes from the client. Raises ConnectionFault, after which the connection must be closed."""
+        self._received_at = monotonic()
         data = self._buffer + data
         offset = 0
 
@@ -132,7 +149,16 @@ class Http2(Streams):
         """Process all complete frames from offset `offset`. Returns the offset of the remaining bytes."""
         total_bytes = len(data)
         handlers = self._FRAME_HANDLERS
+        held = self._held.by_stream_id
+        queue_by_path = self._find_queues(self)
         while offset + FRAME_HEADER_BYTES <= total_bytes:
+            if (queue_by_path or held) and self._partial_headers is None:
+                offset = self._held.take_frames(
+                    data, offset, queue_by_path, self._count_free_streams(), self._received_at
+                )
+                if offset + FRAME_HEADER_BYTES > total_bytes:
+                    break
+
             payload_offset = offset + FRAME_HEADER_BYTES
             length_and_type, flags, stream_id = FRAME_HEADER.unpack_from(data, offset)
             payload_bytes = length_and_type >> 8
@@ -152,11 +178,20 @@ class Http2(Streams):
             if frame_type not in handlers:
                 self._count_control_frame()
                 continue
+            if stream_id in held:
+                self._held.release(stream_id, self._received_at)
             try:
                 handlers[frame_type](self, flags, stream_id, data[payload_offset:offset])
             except StreamFault as fault:
                 self.reset_stream(stream_id, fault.code)
         return offset
+
+    def _count_free_streams(self) -> int:
+        """How many more requests the client may start."""
+        if self._is_draining or (self.unsent_bytes and self._is_send_queue_full()):
+            return 0
+        call_count = len(self.streams) + len(self._held.by_stream_id) + self.cancelled_but_running_count
+        return limits.MAX_CONCURRENT_CALLS - call_count
 
     def _count_control_frame(self) -> None:
         self._control_frame_count += 1
@@ -166,19 +201,23 @@ class Http2(Streams):
     def _find_stream(self, stream_id: int) -> Stream | None:
         """The stream; None if it is closed. Raises ConnectionFault if it was never opened."""
         stream = self.streams.get(stream_id)
-        if stream is None and (stream_id > self._last_stream_id or not stream_id & 1):
+        if stream is None and (stream_id > self.last_stream_id or not stream_id & 1):
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "the stream was never opened")
         return stream
 
     def _send_window_update(self, increment: int, stream_id: int = 0) -> None:
         self.write(pack_frame(FrameType.WINDOW_UPDATE, 0, stream_id, UINT32.pack(increment)))
 
-    def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
-        size = len(payload)
-        self._bytes_since_window_update += size
+    def count_received_data(self, size_bytes: int) -> None:
+        """Restore the receive window of the connection once half of it is used."""
+        self._bytes_since_window_update += size_bytes
         if self._bytes_since_window_update > limits.RECEIVE_WINDOW_BYTES // 2:
             self._send_window_update(self._bytes_since_window_update)
             self._bytes_since_window_update = 0
+
+    def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
+        size = len(payload)
+        self.count_received_data(size)
 
         if not size and not flags & END_STREAM:
             self._count_control_frame()
@@ -240,27 +279,47 @@ class Http2(Streams):
     def _process_header_block(self, stream_id: int, flags: int, block: bytes) -> None:
         # Decode even a block that will be discarded, because it may update the dynamic table.
         headers = self._header_decoder.decode(block)
-        if stream_id <= self._last_stream_id:
+        if stream_id <= self.last_stream_id:
             self._process_trailers(stream_id, flags)
             return
 
-        self._last_stream_id = stream_id
+        self.last_stream_id = stream_id
         if not headers.is_valid:
             raise StreamFault(ErrorCode.PROTOCOL_ERROR)
-        if (
-            self._is_draining
-            or len(self.streams) + self.cancelled_but_running_count >= limits.MAX_CONCURRENT_CALLS
-            or (self.unsent_bytes and self._is_send_queue_full())
-        ):
+        if self._count_free_streams() <= 0:
             # REFUSED_STREAM guarantees that the request was not processed, so the client may retry it.
             raise StreamFault(ErrorCode.REFUSED_STREAM)
 
-        stream = Stream(self, stream_id, headers)
+        stream = Stream(self, stream_id, headers, self._received_at)
         self.streams[stream_id] = stream
         self._request_handler(stream)
         if flags & END_STREAM:
             self._complete_request(stream)
             stream.on_end()
+
+    def open_stream(self, request: HeldRequest, window_increment: int) -> None:
+        """Pass a held request to its handler, with its data if that has arrived."""
+        stream = Stream(self, request.key, request.headers, request.arrived_at)
+        stream.window += window_increment
+        self.streams[request.key] = stream
+        if not request.data:
+            self._request_handler(stream)
+            return
+
+        stream.received_bytes = len(request.data)
+        try:
+            self._complete_request(stream)
+        except StreamFault as fault:
+            self.reset_stream(request.key, fault.code)
+            return
+        try:
+            self._request_handler(stream)
+            stream.on_data(request.data)
+            stream.on_end()
+        except Exception:
+            # The caller is not the transport, which would abort the connection.
+            stream.abort()
+            raise
 
     def _process_trailers(self, stream_id: int, flags: int) -> None:
         stream = self.streams.get(stream_id)

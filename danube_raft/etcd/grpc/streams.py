@@ -15,7 +15,16 @@ from functools import lru_cache
 
 from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.exchange import Caller, Exchange, HeaderFields, ignore
-from danube_raft.etcd.grpc.frames import END_HEADERS, END_STREAM, FRAME_HEADER, UINT32, ErrorCode, FrameType, pack_frame
+from danube_raft.etcd.grpc.frames import (
+    END_HEADERS,
+    END_STREAM,
+    FRAME_HEADER,
+    MAX_WINDOW,
+    UINT32,
+    ErrorCode,
+    FrameType,
+    pack_frame,
+)
 from danube_raft.etcd.grpc.headers import ZERO_TABLE_SIZE_UPDATE, Headers, encode_header
 
 INITIAL_WINDOW_BYTES = 65_535
@@ -53,8 +62,8 @@ class Stream(Exchange):
         "window",
     )
 
-    def __init__(self, connection: Streams, stream_id: int, headers: Headers) -> None:
-        Exchange.__init__(self, headers, connection.caller)
+    def __init__(self, connection: Streams, stream_id: int, headers: Headers, arrived_at: float) -> None:
+        Exchange.__init__(self, headers, connection.caller, arrived_at)
         self.stream_id = stream_id
         self.window = connection.initial_window
         """The remaining send window of this stream."""
@@ -251,6 +260,13 @@ class Streams:
         self.streams: dict[int, Stream] = {}
         self._blocked_streams: dict[int, Stream] = {}
         self.cancelled_but_running_count = 0
+
+    def try_add_to_window(self, increment: int) -> bool:
+        """Add to the send window, unless it would overflow or a stream is waiting for it."""
+        if self._blocked_streams or self.window + increment > MAX_WINDOW:
+            return False
+        self.window += increment
+        return True
 
     def mark_blocked(self, stream: Stream) -> None:
         """Record that a stream is blocked by flow control or by the transport."""

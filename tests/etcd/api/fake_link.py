@@ -4,8 +4,18 @@ from h2.settings import SettingCodes
 
 from danube_raft.config import Config
 from danube_raft.etcd.api import front, messages
+from danube_raft.etcd.api.flow.call_queue import create_call_queues
+from danube_raft.etcd.api.flow.rejections import Rejections
 from danube_raft.etcd.api.flow.turns import create_lanes
 from tests.support.etcd.http2_client import REQUEST, Client
+
+
+def create_open_queues(rejections):
+    """Call queues in which no call waits, so that they need no event loop."""
+    queues = create_call_queues(rejections, lambda: (0, 0))
+    for queue in queues.values():
+        queue._remaining_starts = 10**9
+    return queues
 
 
 class FakeLink:
@@ -15,6 +25,8 @@ class FakeLink:
     config = Config(etcd_listen="127.0.0.1:2379")
 
     def __init__(self):
+        self.rejections = Rejections()
+        self.call_queues = create_open_queues(self.rejections)
         self.lanes = create_lanes()
         self.one_way_requests = []
         self.watch_callbacks = []

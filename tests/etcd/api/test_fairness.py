@@ -112,7 +112,7 @@ class Connection:
         else:
             service, request = ETCD_REQUESTS[self.kind]
             # Renewals are batched across connections, so they belong to none.
-            exchange = None if self.kind == "renew" else SimpleNamespace(connection=self, message_bytes=0)
+            exchange = None if self.kind == "renew" else SimpleNamespace(connection=self, message_bytes=0, arrived_at=0)
             Client(ports.link, USER).run(service(request), on_result, ports.errors.append, exchange)
 
     def _receive(self, kind, sent_at, result):

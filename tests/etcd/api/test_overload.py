@@ -1,4 +1,4 @@
-"""More load than the node can serve does not lower the rate of successes in any queue of the port.
+"""More load than the node can serve does not lower the rate of successes, and a load that fits is served whole.
 
 The real link and procedures run in virtual time. The node is a model with a fixed rate and a short queue, so that only
 the port decides which requests are served.
@@ -12,16 +12,18 @@ from types import SimpleNamespace
 import pytest
 
 from danube_raft.config import Config
-from danube_raft.errors import Overloaded
+from danube_raft.errors import NoLeader, Overloaded
 from danube_raft.etcd.api import service
-from danube_raft.etcd.api.flow import backlog, node_link, reply_queue
+from danube_raft.etcd.api.flow import backlog, call_queue, call_window, node_link, reply_queue, turns
 from danube_raft.etcd.api.flow.shared_lists import ListTicket
 from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
 from danube_raft.etcd.api.service import Client, NodeRequest
+from danube_raft.etcd.grpc.exchange import Caller
 from danube_raft.node.handler import FromClient
 from danube_raft.node.transport.client_port import split_by_caller
 from danube_raft.wire import codec
-from danube_raft.wire.client import OP, REQUEST_ID, STALE, TIMEOUT_MS, VERSION
+from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, OP, REQUEST_ID, STALE, TIMEOUT_MS, VERSION
+from danube_raft.wire.declarations import READ, WRITE
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, GetOp, PutOp
 from tests.simulator.schedule import SECOND, Schedule
 from tests.simulator.virtual_loop import VirtualLoop
@@ -35,7 +37,7 @@ PUT = NodeRequest(PutOp(key=b"a", value=b""))
 RANGE = NodeRequest(EMPTY_RANGE_READ, STALE)
 LARGE_GET = NodeRequest(GetOp(b"a"), STALE)
 """The node responds at once, and the port needs the time for the translation."""
-STEPS_BY_QUEUE = {"backlog": [PUT], "lane": [TakeTurn(LONG_LANE), RANGE], "replies": [LARGE_GET]}
+STEPS_BY_QUEUE = {"writes": [PUT], "lane": [TakeTurn(LONG_LANE), RANGE], "replies": [LARGE_GET]}
 
 
 class ModelNode:
@@ -46,6 +48,13 @@ class ModelNode:
     def __init__(self, loop):
         self._loop, self._node_queue = loop, deque()
         self.slot_count, self.timeouts_ms = NODE_SLOTS, []
+        self.capacity_per_s = CAPACITY_PER_S
+        self.fsync_s = 0.0
+        """A served request also waits for the fsync in progress, and then for its own."""
+        self._syncing_count = 0
+        self.hangs_linearizable_reads = False
+        self.resumes_at = 0.0
+        """Nothing is served before this time."""
 
     def connect(self, config, address, keys, callbacks):
         self._callbacks = callbacks
@@ -58,20 +67,37 @@ class ModelNode:
         messages = split_by_caller(FromClient((b"link", user, b""), body))
         for request in codec.unpack_stream(b"".join(message.body for message in messages)):
             self.timeouts_ms.append(request[TIMEOUT_MS])
-            if request[OP] == "get":
+            if self.hangs_linearizable_reads:
+                if request[CONSISTENCY] == LINEARIZABLE:
+                    self._loop.call_later(request[TIMEOUT_MS] / 1_000, self._respond, request, NoLeader.code)
+                else:
+                    self._loop.call_soon(self._respond, request, 0)
+            elif request[OP] == "get":
                 self._loop.call_soon(self._respond, request, 0, bytes(3_000))
-            elif len(self._node_queue) >= self.slot_count:
+            elif len(self._node_queue) + self._syncing_count >= self.slot_count:
                 self._loop.call_soon(self._respond, request, Overloaded.code)
             else:
                 if not self._node_queue:
-                    self._loop.call_later(1 / CAPACITY_PER_S, self._serve_next)
+                    self._serve_later()
                 self._node_queue.append(request)
         return True
 
+    def _serve_later(self):
+        self._loop.call_at(max(self._loop.time(), self.resumes_at) + 1 / self.capacity_per_s, self._serve_next)
+
     def _serve_next(self):
-        self._respond(self._node_queue.popleft(), 0)
+        request = self._node_queue.popleft()
+        if self.fsync_s:
+            self._syncing_count += 1
+            self._loop.call_at((self._loop.time() // self.fsync_s + 2) * self.fsync_s, self._complete_sync, request)
+        else:
+            self._respond(request, 0)
         if self._node_queue:
-            self._loop.call_later(1 / CAPACITY_PER_S, self._serve_next)
+            self._serve_later()
+
+    def _complete_sync(self, request):
+        self._syncing_count -= 1
+        self._respond(request, 0)
 
     def _respond(self, request, status, result=""):
         body = codec.pack((VERSION, request[REQUEST_ID], status, 1, 1, 1, 1, result, None))
@@ -85,10 +111,11 @@ class Connection:
 class Port:
     def __init__(self, monkeypatch):
         self.loop, self.cpu_s = VirtualLoop(Schedule()), 0.0
-        for module in (node_link, service):
+        for module in (call_queue, node_link, service, turns):
             monkeypatch.setattr(module, "monotonic", self.loop.time)
         monkeypatch.setattr(backlog, "uniform", random.Random(1).uniform)
         monkeypatch.setattr(reply_queue, "thread_time", lambda: self.cpu_s)
+        monkeypatch.setattr(call_window, "cpu_times", lambda: (int(self.cpu_s * 1e9), 0))
         self.node = ModelNode(self.loop)
         monkeypatch.setattr(node_link, "NodeSocket", self.node.connect)
         self.loop.call_soon(self._open_link)
@@ -102,7 +129,7 @@ class Port:
 
     def offer(self, rng, load, start_s, end_s, create_call):
         calls = []
-        while (start_s := start_s + rng.expovariate(load * CAPACITY_PER_S)) < end_s:
+        while (start_s := start_s + rng.expovariate(load * self.node.capacity_per_s)) < end_s:
             calls.append(create_call(start_s))
         return calls
 
@@ -115,17 +142,21 @@ def port(monkeypatch):
 class Call:
     """A unary call whose client cancels it after `timeout_s`."""
 
-    def __init__(self, port, steps, timeout_s, start_s=0.01, connection=None, sends_deadline=True):
+    def __init__(self, port, steps, timeout_s, start_s=0.01, connection=None, sends_deadline=True, message_bytes=0):
         self._port, self._deadline = port, start_s + timeout_s
+        self.started_at, self.on_finish = start_s, lambda: None
         self.outcome = self.ended_at = None
         self.exchange = SimpleNamespace(
             headers=SimpleNamespace(timeout_ms=int(1_000 * timeout_s) if sends_deadline else None),
             deadline=self._deadline if sends_deadline else None,
             connection=connection or Connection(),
-            message_bytes=0,
+            caller=Caller(host="client"),
+            arrived_at=start_s,
+            message_bytes=message_bytes,
             is_finished=True,
         )
-        service.serve_unary(self._run_steps, self, Client(port.link, b"user"))
+        queue_kind = WRITE if isinstance(steps, list) and steps[0] is PUT else READ
+        service.serve_unary(self._run_steps, self, Client(port.link, b"user"), queue_kind)
         port.loop.call_at(start_s, self.on_message, steps)
         port.loop.call_at(self._deadline, lambda: self.outcome or self.exchange.on_close())
 
@@ -141,6 +172,7 @@ class Call:
         assert self.outcome is None
         self.ended_at = self._port.loop.time()
         self.outcome = text if self.ended_at + NETWORK_DELAY_S < self._deadline else "late"
+        self.on_finish()
 
 
 def count_outcomes(calls):
@@ -170,6 +202,8 @@ def test_overload_keeps_rate_of_successes_and_ends_with_its_cause(port, queue, s
     assert rate_fraction >= 0.8
     assert set(count_outcomes(later_calls)) == {"ok"}
     assert (port.link._queued_bytes, port.link._pending_requests, port.link._backlog.queues) == (0, {}, {})
+    for each in port.link.call_queues.values():
+        assert (each.waiting_count, each.waiting_bytes, each.window.load) == (0, 0, 0)
 
 
 @pytest.mark.parametrize("queue", STEPS_BY_QUEUE)
@@ -204,7 +238,7 @@ def test_overload_does_not_end_the_sharing_of_lists(port):
     assert rate_fraction >= 0.5
 
 
-@pytest.mark.parametrize("queue", ["backlog", "lane"])
+@pytest.mark.parametrize("queue", ["writes", "lane"])
 def test_cost_of_service_does_not_grow_with_waiters(monkeypatch, queue):
     def count_lines(waiter_count):
         port = Port(monkeypatch)
@@ -228,6 +262,155 @@ def test_burst_is_served_in_order_without_periodic_resends(port):
     assert calls == sorted(calls, key=lambda call: call.ended_at)
     timed_release_count = 30 / backlog.RELEASE_INTERVAL_S * 1.15
     assert len(port.node.timeouts_ms) <= 2 * len(calls) + timed_release_count
+
+
+def keep_in_flight(port, create_call, end_s):
+    """A caller that sends its next call as soon as the last has ended. Returns its calls so far."""
+    calls = []
+
+    def send():
+        if port.loop.time() < end_s:
+            calls.append(create_call(port.loop.time() + 0.001))
+            calls[-1].on_finish = send
+
+    send()
+    return calls
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", series(12, long=300))
+def test_load_that_fits_its_deadlines_is_served_whole(port, seed):
+    """The reference is the node without a port: it is always busy, and adds at most two fsyncs and a pause."""
+    rng, node = random.Random(seed), port.node
+    node.capacity_per_s = rng.choice((50, 200))
+    timeout_s = rng.choice((2, 5, 10))
+    fault = rng.choice(("none", "slow disk", "disk slows down", "election"))
+    fsync_s = rng.uniform(0.05, 0.2) * timeout_s if "disk" in fault else 0
+    pause_s = rng.uniform(0.1, 0.4) * timeout_s if fault == "election" else 0
+    node.slot_count = 2_500 if fsync_s else rng.choice((100, 2_500))
+    fault_at = 0 if fault == "slow disk" else rng.uniform(0, timeout_s)
+    port.loop.call_at(fault_at, vars(node).update, {"fsync_s": fsync_s, "resumes_at": fault_at + pause_s})
+
+    usable_s = min(timeout_s, service.NODE_REQUEST_TIMEOUT_MS / 1_000) - NETWORK_DELAY_S - 2 * fsync_s - pause_s
+    if node.slot_count < usable_s * node.capacity_per_s:
+        # A request that the node has rejected waits only until then, and may need a second attempt.
+        usable_s -= min(timeout_s / 2, node_link.MAX_RESERVED_TIME_S) + node.slot_count / node.capacity_per_s
+    call_count = max(5, int(rng.uniform(0.5, 0.95) * usable_s * node.capacity_per_s))
+    # Turns serve a burst as fast as its order of arrival does, but a closed loop only if connections are equal.
+    connections = [Connection() for _ in range(rng.choice((1, 5, call_count)))]
+    sends_deadline, end_s = rng.random() < 0.7, rng.choice((0.002, 3 * timeout_s))
+    callers = [
+        keep_in_flight(
+            port, partial(Call, port, [PUT], timeout_s, connection=connection, sends_deadline=sends_deadline), end_s
+        )
+        for connection in (connections * call_count)[: call_count - call_count % len(connections)]
+    ]
+    print(f"{fault=} {timeout_s=} {fsync_s=:.2f} {fault_at=:.1f} {call_count=} {len(connections)=} {end_s=}")
+    port.run_until(5 * timeout_s)
+    assert set(count_outcomes(call for calls in callers for call in calls)) == {"ok"}
+
+
+def test_burst_after_an_outage_is_served_whole(port):
+    port.node.resumes_at, port.node.capacity_per_s, port.node.slot_count = 8, 1_000, 2_500
+    create_call = partial(Call, port, [PUT], 2, connection=Connection())
+    port.offer(random.Random(1), 0.02, 0.01, 10, create_call)
+    calls = [create_call(8.3) for _ in range(1_400)]
+    port.run_until(12)
+    assert set(count_outcomes(calls)) == {"ok"}
+
+
+def test_cancelled_burst_costs_the_next_burst_nothing(port):
+    connection = Connection()
+    for _ in range(40):
+        Call(port, [PUT], 1, connection=connection, sends_deadline=False)
+    calls = [Call(port, [PUT], 30, 0.02, connection, sends_deadline=False) for _ in range(100)]
+    calls += port.offer(
+        random.Random(1), 0.2, 0.02, 8, partial(Call, port, [PUT], 30, connection=connection, sends_deadline=False)
+    )
+    port.run_until(20)
+    assert set(count_outcomes(calls)) == {"ok"}
+
+
+@pytest.mark.parametrize("is_same_connection", [True, False])
+def test_overload_with_short_deadlines_rejects_no_patient_burst(port, is_same_connection):
+    connection = Connection()
+    port.offer(random.Random(1), 4, 0.01, 12, partial(Call, port, [PUT], 1, connection=connection))
+    calls = [Call(port, [PUT], 30, 4, connection if is_same_connection else Connection()) for _ in range(60)]
+    port.run_until(20)
+    assert set(count_outcomes(calls)) == {"ok"}
+
+
+@pytest.mark.slow
+def test_rejections_end_although_callers_retry_at_once(port):
+    """The closed loop fits its deadlines, but an outage makes it lose calls."""
+    port.node.resumes_at, port.node.capacity_per_s, port.node.slot_count = 6, 200, 100
+    create_call = partial(Call, port, [PUT], 5, connection=Connection())
+    callers = [keep_in_flight(port, create_call, 50) for _ in range(640)]
+    port.run_until(60)
+    calls = [call for calls in callers for call in calls]
+    assert call_queue.TOO_MANY_REQUESTS in count_outcomes(calls)
+    assert set(count_outcomes(call for call in calls if call.started_at > 35)) == {"ok"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fsync_s", [0.3, 1.5])
+def test_window_recovers_if_latency_rises_during_an_overload(port, monkeypatch, fsync_s):
+    monkeypatch.setattr(call_window, "cpu_times", lambda: (0, int(port.loop.time() * 1e9)))
+    node = port.node
+    node.capacity_per_s, node.slot_count = 300, 2_500
+    port.loop.call_at(15, setattr, node, "fsync_s", fsync_s)
+    calls = port.offer(random.Random(1), 1.5, 0.01, 60, partial(Call, port, [PUT], 7, connection=Connection()))
+    port.run_until(60)
+    # With the slower disk, the smallest window would give less than 30 %.
+    assert sum(call.outcome == "ok" and call.ended_at > 40 for call in calls) >= 0.6 * 20 * node.capacity_per_s
+
+
+@pytest.mark.parametrize(("is_short_of_cpu", "knows_fault"), [(False, False), (True, True)])
+def test_stale_reads_do_not_wait_for_reads_that_lack_a_quorum(port, monkeypatch, is_short_of_cpu, knows_fault):
+    monkeypatch.setattr(call_window, "cpu_times", lambda: (0, int(is_short_of_cpu * port.loop.time() * 1e9)))
+    port.link.call_queues[READ].can_node_serve = lambda: not knows_fault
+    port.node.hangs_linearizable_reads = True
+    rng, connection = random.Random(1), Connection()
+    port.offer(rng, 0.25, 0.01, 30, partial(Call, port, [service.READ_BARRIER], 5, connection=connection))
+    calls = port.offer(rng, 1, 0.01, 30, partial(Call, port, [RANGE], 1, connection=connection))
+    port.run_until(36)
+    assert set(count_outcomes(calls)) == {"ok"}
+
+
+def fix_write_window(port, limit):
+    queue = port.link.call_queues[WRITE]
+    queue.window.limit = limit
+    queue._adapt_window = lambda *_, **__: None
+
+
+def test_small_calls_do_not_run_at_the_pace_of_large_ones(port):
+    fix_write_window(port, 40)
+    port.node.slot_count = 100
+    for _ in range(50):
+        Call(port, [PUT], 30, connection=port, message_bytes=1 << 20)
+    connection = Connection()
+    calls = [Call(port, [PUT], 30, 0.02, connection) for _ in range(20)]
+    port.run_until(1.3)
+    assert set(count_outcomes(calls)) == {"ok"}
+
+
+def test_full_port_rejects_new_calls_but_not_another_connection(port, monkeypatch):
+    monkeypatch.setattr(node_link, "MAX_QUEUE_BYTES", 500_000)
+    fix_write_window(port, 4)
+    connection = Connection()
+    calls = [Call(port, [PUT], 30, connection=connection, message_bytes=100_000) for _ in range(20)]
+    light_calls = [Call(port, [PUT], 30, 0.02) for _ in range(10)]
+    port.run_until(5)
+    assert count_outcomes(calls) == {"ok": 6, call_queue.TOO_MANY_REQUESTS: 14}
+    assert set(count_outcomes(light_calls)) == {"ok"}
+    assert len(port.node.timeouts_ms) <= 16 + 10, "a rejected call never reaches the node"
+    assert port.link.rejections.report(5) == {
+        "etcd_rejected_calls": 14,
+        "etcd_recent_rejected_calls": 14,
+        "etcd_busiest_host": "client",
+        "etcd_busiest_host_rejected_calls": 14,
+    }
+    assert port.link.rejections.report(400)["etcd_recent_rejected_calls"] == 0
 
 
 @pytest.mark.parametrize(("timeout_s", "wait_s"), [(1, 0.5), (10, 8.5), (34, 32.5)])

@@ -1,10 +1,13 @@
 """The requests that wait in this process because a queue of the node was full.
 
 The node rejects a request with Overloaded before it has any effect, and native clients then retry. etcd's clients do
-not, and expect a burst to be served. The link therefore sends such a request again when there is room:
+not, and expect a burst to be served. An overload waits in `call_queue.py`, whose window shrinks to what the node
+accepts. But only the node knows its limits, which depend on the user, on native clients and on its free memory. Other
+requests pass no window at all, such as revocations and the later steps of locks. The link therefore sends a rejected
+request again when there is room:
 
 - Each response to a request frees its slot in the node, and releases a waiting request of the same kind. Connections
-  get the slots in turn, and the oldest request goes first unless clients are giving up (`adaptive_lifo.py`).
+  get the slots in turn, and the oldest request goes first, unless it is too old (`patience.py`).
 - Other clients free slots too, so a timer also releases requests: one after a rejection, then twice as many each time.
 - Urgent requests go first, so that a burst of writes lets no lease expire and fails no probe.
 
@@ -20,7 +23,6 @@ from collections.abc import Callable
 from random import uniform
 from typing import Final
 
-from danube_raft.etcd.api.flow.adaptive_lifo import AdaptiveLifo
 from danube_raft.etcd.api.flow.pending_request import PendingRequest
 
 RELEASE_INTERVAL_S: Final = 0.05
@@ -31,50 +33,44 @@ class _WaitingRequests:
 
     def __init__(self) -> None:
         self._urgent_ids: OrderedDict[int, None] = OrderedDict()
-        self._ranks_by_client: OrderedDict[int | None, list[int]] = OrderedDict()
-        """A rank is the request's ID, which is negated if the request overtakes."""
-        self.lifo = AdaptiveLifo(self._ranks_by_client)
-
-    def __bool__(self) -> bool:
-        return bool(self._urgent_ids or self._ranks_by_client)
+        self._ids_by_client: OrderedDict[int | None, list[int]] = OrderedDict()
+        self.count = 0
 
     def push(self, request_id: int, client_id: int | None, is_urgent: bool) -> None:
+        self.count += 1
         if is_urgent:
             self._urgent_ids[request_id] = None
             return
-        overtakes = self.lifo.try_overtake(client_id)
-        if client_id not in self._ranks_by_client:
-            self._ranks_by_client[client_id] = []
-            self._ranks_by_client.move_to_end(client_id, last=not overtakes)
-        insort(self._ranks_by_client[client_id], -request_id if overtakes else request_id)
+
+        is_new_client = client_id not in self._ids_by_client
+        insort(self._ids_by_client.setdefault(client_id, []), request_id)
+        if is_new_client and request_id < next(iter(self._ids_by_client.values()))[0]:
+            # The request was rejected again, and would otherwise wait for the whole backlog a second time.
+            self._ids_by_client.move_to_end(client_id, last=False)
 
     def select_next(self) -> int:
         if self._urgent_ids:
             return next(iter(self._urgent_ids))
-        client_id, ranks = next(iter(self._ranks_by_client.items()))
-        self._ranks_by_client.move_to_end(client_id)
-        return abs(ranks[0])
+        client_id, request_ids = next(iter(self._ids_by_client.items()))
+        self._ids_by_client.move_to_end(client_id)
+        return request_ids[0]
 
     def remove(self, request_id: int, client_id: int | None) -> None:
+        self.count -= 1
         if request_id in self._urgent_ids:
             del self._urgent_ids[request_id]
             return
 
-        ranks = self._ranks_by_client[client_id]
-        # The rank is negative only if the request has overtaken.
-        position = bisect_left(ranks, -request_id)
-        if ranks[position] != -request_id:
-            position = bisect_left(ranks, request_id)
-        del ranks[position]
-        if not ranks:
-            del self._ranks_by_client[client_id]
-            self.lifo.forget(client_id)
+        request_ids = self._ids_by_client[client_id]
+        del request_ids[bisect_left(request_ids, request_id)]
+        if not request_ids:
+            del self._ids_by_client[client_id]
 
 
 class RequestBacklog:
-    """Decides when each rejected request is sent again. `resend` must `remove` the request."""
+    """Decides when each rejected request is sent again. `resend` must `remove` it, and returns whether it counts."""
 
-    def __init__(self, resend: Callable[[int], None]) -> None:
+    def __init__(self, resend: Callable[[int], bool]) -> None:
         self._resend = resend
         self.queues: defaultdict[str, _WaitingRequests] = defaultdict(_WaitingRequests)
         """By the kind of operation, and never empty."""
@@ -97,19 +93,14 @@ class RequestBacklog:
         """Remove a waiting request."""
         kind = request.kind
         self.queues[kind].remove(request.id, request.client_id)
-        if not self.queues[kind]:
+        if not self.queues[kind].count:
             del self.queues[kind]
-
-    def record_loss(self, request: PendingRequest) -> None:
-        """Record that a request has expired or was cancelled, here or in the node."""
-        if request.kind in self.queues:
-            self.queues[request.kind].lifo.record_loss(request.client_id)
 
     def release(self, kind: str, count: int = 1) -> None:
         """Send up to `count` requests of this kind again."""
         while count and kind in self.queues:
-            self._resend(self.queues[kind].select_next())
-            count -= 1
+            if self._resend(self.queues[kind].select_next()):
+                count -= 1
 
     def _release_on_timer(self) -> None:
         for kind in list(self.queues):

@@ -24,13 +24,14 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Iterable
+from functools import partial
 from time import monotonic
 from typing import Any, Final
 
 import msgpack
 
 from danube_raft.config import Config
-from danube_raft.errors import Overloaded, RequestTooLarge, Timeout, Uncertain
+from danube_raft.errors import Overloaded, RequestTooLarge, Uncertain
 from danube_raft.etcd.api.flow.backlog import RequestBacklog
 from danube_raft.etcd.api.flow.batch_window import (
     SLOW_NETWORK_READ_WAIT_FRACTION,
@@ -38,8 +39,10 @@ from danube_raft.etcd.api.flow.batch_window import (
     BatchWindow,
 )
 from danube_raft.etcd.api.flow.batcher import Batcher
+from danube_raft.etcd.api.flow.call_queue import StartedCall, create_call_queues
 from danube_raft.etcd.api.flow.node_socket import NodeSocket, SocketCallbacks
 from danube_raft.etcd.api.flow.pending_request import PendingRequest, ReplyCallback, RequestQueue
+from danube_raft.etcd.api.flow.rejections import Rejections
 from danube_raft.etcd.api.flow.reply_decoder import ReplyDecoder, read_request_id
 from danube_raft.etcd.api.flow.reply_queue import ReplyQueue
 from danube_raft.etcd.api.flow.send_queue import SendQueue, pack_frame
@@ -56,11 +59,10 @@ from danube_raft.wire.operations import OPERATIONS
 _WRITE_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == WRITE)
 _READ_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == READ)
 _OVERLOADED: Final = Overloaded.code
-_TIMEOUT_CODES: Final = Timeout.code, Uncertain.code
 MAX_PENDING_REQUESTS = 100_000
-"""Requests without a response, whether they were sent or not."""
+"""Requests without a response, whether they were sent or not. Waiting calls get what the requests leave."""
 MAX_QUEUE_BYTES = 128 << 20
-"""Requests that were not sent yet, or are in the backlog."""
+"""Requests that were not sent yet, or are in the backlog. Waiting calls get what the requests leave."""
 REQUEST_OVERHEAD_BYTES: Final = 200
 """The memory that a waiting request is charged in addition to its packed size."""
 TIMEOUT_SWEEP_INTERVAL_S = 1.0
@@ -74,7 +76,7 @@ CONNECTION_LOST_REPLY: Final = (VERSION, 0, Uncertain.code, 0, 0, 0, 0, "the con
 """The response to every request that was in flight when the connection was lost."""
 OVERLOADED_REPLY: Final = (VERSION, 0, Overloaded.code, 0, 0, 0, 0, "too many requests are waiting for this node", None)
 BACKLOG_TIMEOUT_REPLY: Final = (VERSION, 0, Overloaded.code, 0, 0, 0, 0, "a queue of this node is full", None)
-"""The response to a request that has waited in the backlog for too long."""
+"""The response to a request that has waited in the backlog or the reply queue for too long."""
 _TOO_LARGE_MESSAGE: Final = f"the limit is {MAX_COMMAND_BYTES} bytes after the translation for the node"
 TOO_LARGE_REPLY: Final = (VERSION, 0, RequestTooLarge.code, 0, 0, 0, 0, _TOO_LARGE_MESSAGE, None)
 
@@ -101,6 +103,10 @@ def _deduct_queue_time(frame: list[PendingRequest]) -> list[PendingRequest]:
     return live_requests
 
 
+def _try_displace(request: PendingRequest) -> bool:
+    return request.slot is not None and request.slot.queue.try_displace(request.slot)
+
+
 class NodeLink:
     """Sends requests and delivers the responses to callbacks."""
 
@@ -112,6 +118,9 @@ class NodeLink:
         self.revision = 0
 
         self.config = config
+        self.rejections = Rejections()
+        self.call_queues = create_call_queues(self.rejections, self._measure_free_space)
+        """Where unary calls wait before they use this link."""
         self.lanes = create_lanes()
         """Where large reads wait before they use this link."""
         self._loop = asyncio.get_running_loop()
@@ -123,6 +132,8 @@ class NodeLink:
         self._watches: dict[int, ReplyCallback] = {}
         self._reply_queue = ReplyQueue(self._dispatch_deferred_reply)
         self._backlog = RequestBacklog(self._resend)
+        for kind, queue in self.call_queues.items():
+            queue.has_waiting_requests = partial(self._has_waiting_requests, kind)
         self._send_queue = SendQueue()
         self._queued_bytes = 0
         """The size of the requests that are in a queue."""
@@ -152,6 +163,7 @@ class NodeLink:
         timeout_ms: int = 5_000,
         client_id: int | None = None,
         call_deadline: float | None = None,
+        slot: StartedCall | None = None,
     ) -> int:
         """Send a request on behalf of `user` and return its ID. `callback` is called with the response.
 
@@ -180,7 +192,9 @@ class NodeLink:
 
         deadline = monotonic() + min(timeout_ms, MAX_REQUEST_DURATION_MS) / 1_000
         size = len(packed) + REQUEST_OVERHEAD_BYTES
-        request = PendingRequest(request_id, user, fields, packed, size, callback, deadline, client_id, call_deadline)
+        request = PendingRequest(
+            request_id, user, fields, packed, size, callback, deadline, client_id, call_deadline, slot
+        )
         self._pending_requests[request_id] = request
         if self._reply_queue.is_full and self._reply_queue.has_replies_for(reader_id):
             self._add_to_backlog(request)
@@ -198,6 +212,18 @@ class NodeLink:
         elif batcher.timer is None:
             batcher.timer = self._loop.call_later(batcher.window.closes_at - monotonic(), self._send_batch, batcher)
         return request_id
+
+    def _measure_free_space(self) -> tuple[int, int]:
+        """Return how many more calls, and how many more bytes, may wait in `call_queues`."""
+        free_count = MAX_PENDING_REQUESTS - len(self._pending_requests)
+        free_bytes = MAX_QUEUE_BYTES - self._queued_bytes
+        for queue in self.call_queues.values():
+            free_count -= queue.waiting_count
+            free_bytes -= queue.waiting_bytes
+        return free_count, free_bytes
+
+    def _has_waiting_requests(self, kind: str) -> bool:
+        return kind in self._backlog.queues or (kind == READ and self._reply_queue.has_replies())
 
     def _move(self, request: PendingRequest, queue: RequestQueue | None) -> None:
         """Move a request from its queue, if it is in one, to another or to none."""
@@ -217,8 +243,6 @@ class NodeLink:
             self.abandon(request_id)
         else:
             request.is_cancelled = True
-            self._reply_queue.record_loss(request.client_id)
-        self._backlog.record_loss(request)
 
     def abandon(self, request_id: int, reply: WireReply = CONNECTION_LOST_REPLY) -> None:
         """Stop waiting for the response to a request. Its callback receives `reply`."""
@@ -258,9 +282,13 @@ class NodeLink:
         self._stop_batching_with(request)
         self._move(request, self._backlog)
 
-    def _resend(self, request_id: int) -> None:
-        """Send a request of the backlog again."""
+    def _resend(self, request_id: int) -> bool:
+        """Send a request of the backlog again. Returns False if it was displaced, so that another may be sent."""
         request = self._pending_requests[request_id]
+        if _try_displace(request):
+            self._expire(request)
+            return False
+
         assert request.timer is not None
         if request.is_cancelled or request.timer.when() <= self._loop.time():
             self._expire(request)
@@ -273,10 +301,10 @@ class NodeLink:
             self._start_reply_timer(request)
             self._move(request, self._send_queue)
             self.poll_soon()
+        return True
 
     def _expire(self, request: PendingRequest) -> None:
         self._finish(request, BACKLOG_TIMEOUT_REPLY)
-        self._backlog.record_loss(request)
 
     # ---------------------------------------------------------------- watches
 
@@ -355,6 +383,8 @@ class NodeLink:
         request = self._pending_requests.get(read_request_id(reply))
         if request is None or request.client_id is None:
             return False
+        if request.slot is not None:
+            request.slot.queue.record_later_wait()
         self._stop_batching_with(request)
         self._reply_queue.add(request.client_id, bytes(reply))
         return True
@@ -363,8 +393,8 @@ class NodeLink:
         request = self._pending_requests.get(read_request_id(memoryview(reply)))
         if request is None:
             return
-        if request.is_cancelled and request.kind == READ:
-            self.abandon(request.id)
+        if request.kind == READ and (request.is_cancelled or _try_displace(request)):
+            self.abandon(request.id, CONNECTION_LOST_REPLY if request.is_cancelled else BACKLOG_TIMEOUT_REPLY)
             self._backlog.release(READ)
             return
 
@@ -384,9 +414,9 @@ class NodeLink:
                     _invoke_reply_callback(callback, reply)
             elif status == _OVERLOADED:
                 self._add_to_backlog(request)
+                if request.slot is not None:
+                    request.slot.queue.record_node_full(request.slot, self._backlog.queues[request.kind].count)
             elif self._backlog.queues:
-                if status in _TIMEOUT_CODES:
-                    self._backlog.record_loss(request)
                 # This may run callbacks, which may abandon the request.
                 self._backlog.release(request.kind)
                 self.abandon(request_id, reply)
@@ -425,5 +455,7 @@ class NodeLink:
         for request in self._pending_requests.values():
             if request.timer is not None:
                 request.timer.cancel()
+        for queue in self.call_queues.values():
+            queue.close()
         self._reply_queue.close()
         self._socket.close()

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
+from danube_raft.etcd.api.flow.call_queue import StartedCall
 from danube_raft.node.handler import SUPERUSER, pack_caller
 from danube_raft.wire import codec
 from danube_raft.wire.client import OP, TIMEOUT_MS, WireReply
@@ -44,6 +45,8 @@ class PendingRequest:
     """When the node must have responded."""
     client_id: int | None = None
     call_deadline: float | None = None
+    slot: StartedCall | None = None
+    """Its call, if that is in a window."""
     is_cancelled: bool = False
     queue: RequestQueue | None = None
     timer: asyncio.TimerHandle | None = None

@@ -1,0 +1,249 @@
+"""The unary gRPC calls of a connection that wait before they are parsed.
+
+    HEADERS ──► opened ── DATA ──► in a queue ──┬── start ──► a `Stream`, as if its frames had just arrived
+                                                ├── reject
+                                                └── RST_STREAM, or the connection is lost
+
+In an overload, nine calls in ten never become more than this, so their cost decides how many of the others are served.
+`take_frames` therefore is one loop that calls almost no function. It takes only frames of the usual shape, with the
+whole message in one DATA frame. Any other frame turns its request into a `Stream` at once, so that `http2.py` alone
+decides what is valid.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, NamedTuple, Protocol, TypeAlias
+
+from danube_raft.etcd.grpc.exchange import Caller
+from danube_raft.etcd.grpc.frames import (
+    END_HEADERS,
+    END_STREAM,
+    FRAME_HEADER,
+    FRAME_HEADER_BYTES,
+    UINT32,
+    FrameType,
+)
+from danube_raft.etcd.grpc.headers import HeaderDecoder, Headers
+from danube_raft.etcd.grpc.limits import MAX_FRAME_BYTES
+from danube_raft.etcd.grpc.streams import Stream
+
+MAX_WINDOW_INCREMENT: Final = 1 << 24
+"""gRPC's C core adds a few bytes to both windows with every call. `http2.py` checks larger increments."""
+_new_tuple: Final = tuple.__new__
+"""Takes a third of the time of a named tuple's constructor."""
+# Plain integers for the hot path, because enum member lookup is slow.
+_DATA_FRAME_TYPE: Final = int(FrameType.DATA)
+_HEADERS_FRAME_TYPE: Final = int(FrameType.HEADERS)
+_RST_STREAM_FRAME_TYPE: Final = int(FrameType.RST_STREAM)
+_WINDOW_UPDATE_FRAME_TYPE: Final = int(FrameType.WINDOW_UPDATE)
+
+
+class HoldingConnection(Protocol):
+    """The HTTP/2 connection of the held requests."""
+
+    caller: Caller
+    write: Callable[[bytes], None]
+    last_stream_id: int
+    streams: dict[int, Stream]
+
+    def open_stream(self, request: HeldRequest, window_increment: int) -> None:
+        """Pass a request to its handler, with its data if that has arrived."""
+
+    def try_add_to_window(self, increment: int) -> bool:
+        """Add to the send window of the connection, unless that needs more than the addition."""
+
+    def count_received_data(self, size_bytes: int) -> None:
+        """Restore the receive window of the connection."""
+
+
+class HeldRequest(NamedTuple):
+    """A request that waits in a queue."""
+
+    holder: HeldRequests
+    connection: HoldingConnection
+    key: int
+    """The stream ID."""
+    headers: Headers
+    arrived_at: float
+    data: bytes
+    message_bytes: int
+
+
+class HeldRequestQueue(Protocol):
+    """Starts or rejects each request with its `holder`, unless the request is withdrawn before."""
+
+    def add(self, connection: object, calls: Mapping[int, HeldRequest], message_bytes: int) -> None:
+        """Add requests, by their keys. `message_bytes` is their total size."""
+
+    def withdraw(self, call: HeldRequest) -> None:
+        """Remove a request that is in this queue."""
+
+
+QueueByPath: TypeAlias = Mapping[str, HeldRequestQueue]
+FindQueues: TypeAlias = Callable[[object], QueueByPath]
+"""Returns the methods whose new requests must wait at the moment, if they come from this connection."""
+NO_QUEUES: Final[QueueByPath] = {}
+
+
+def find_no_queues(_connection: object) -> QueueByPath:
+    """Hold no request."""
+    return NO_QUEUES
+
+
+class HeldRequests:
+    """The held requests of one connection."""
+
+    def __init__(self, connection: HoldingConnection, decoder: HeaderDecoder) -> None:
+        self._connection = connection
+        self._decoder = decoder
+        self.by_stream_id: dict[int, Headers | HeldRequest] = {}
+        """A request has only its headers until its message arrives."""
+        self._queue_by_path: dict[str, HeldRequestQueue] = {}
+        """The queues of all methods that this connection has held."""
+        self._window_increments: dict[int, int] = {}
+
+    def take_frames(  # noqa: C901, PLR0915 -- a function for each frame would double the cost of a request
+        self, data: bytes, offset: int, queue_by_path: QueueByPath, free_count: int, now: float
+    ) -> int:
+        """Take frames from `offset` on, with at most `free_count` new requests. Returns the offset of the rest."""
+        connection = self._connection
+        held = self.by_stream_id
+        self._queue_by_path.update(queue_by_path)
+        cached_headers = self._decoder.cache
+        if self._decoder.has_dynamic_table:
+            free_count = 0
+
+        requests: dict[int, HeldRequest] = {}
+        requests_path = ""
+        requests_bytes = 0
+        last_stream_id = connection.last_stream_id
+        total_bytes = len(data)
+        unpack_frame_header = FRAME_HEADER.unpack_from
+
+        while (payload_offset := offset + FRAME_HEADER_BYTES) <= total_bytes:
+            length_and_type, flags, stream_id = unpack_frame_header(data, offset)
+            payload_bytes = length_and_type >> 8
+            end_offset = payload_offset + payload_bytes
+            if end_offset > total_bytes or payload_bytes > MAX_FRAME_BYTES:
+                break
+            frame_type = length_and_type & 0xFF
+
+            if frame_type == _HEADERS_FRAME_TYPE:
+                if (
+                    flags != END_HEADERS
+                    or free_count <= 0
+                    or not last_stream_id < stream_id < 1 << 31
+                    or not stream_id & 1
+                ):
+                    break
+                block = data[payload_offset:end_offset]
+                headers = cached_headers.get(block) or self._decoder.find_by_other_timeout(block)
+                if headers is None or not headers.is_valid or headers.fields[":path"] not in queue_by_path:
+                    break
+                held[stream_id] = headers
+                last_stream_id = stream_id
+                free_count -= 1
+
+            elif frame_type == _DATA_FRAME_TYPE:
+                opened = held.get(stream_id)
+                if flags != END_STREAM or not payload_bytes or type(opened) is not Headers:
+                    break
+                if opened.fields[":path"] != requests_path:
+                    self._enqueue(requests_path, requests, requests_bytes)
+                    requests = {}
+                    requests_path = opened.fields[":path"]
+                    requests_bytes = 0
+                fields = self, connection, stream_id, opened, now, data[payload_offset:end_offset], payload_bytes
+                held[stream_id] = requests[stream_id] = _new_tuple(HeldRequest, fields)
+                requests_bytes += payload_bytes
+
+            elif frame_type == _RST_STREAM_FRAME_TYPE:
+                was_opened = stream_id <= last_stream_id and stream_id & 1
+                if payload_bytes != UINT32.size or not was_opened or stream_id in connection.streams:
+                    break
+                # The request has caused no work, so its reset does not count as a rapid reset.
+                if stream_id in requests:
+                    requests_bytes -= self._drop_before_queue(requests.pop(stream_id))
+                elif stream_id in held:
+                    self._cancel(stream_id)
+
+            elif frame_type != _WINDOW_UPDATE_FRAME_TYPE or not self._try_add_to_window(
+                stream_id, data[payload_offset:end_offset]
+            ):
+                break
+            offset = end_offset
+
+        connection.last_stream_id = last_stream_id
+        self._enqueue(requests_path, requests, requests_bytes)
+        return offset
+
+    def _enqueue(self, path: str, requests: Mapping[int, HeldRequest], size_bytes: int) -> None:
+        if requests:
+            self._connection.count_received_data(size_bytes)
+            self._queue_by_path[path].add(self._connection, requests, size_bytes)
+
+    def _try_add_to_window(self, stream_id: int, payload: bytes) -> bool:
+        if len(payload) != UINT32.size:
+            return False
+        (increment,) = UINT32.unpack(payload)
+        if not 0 < increment <= MAX_WINDOW_INCREMENT:
+            return False
+        if not stream_id:
+            return self._connection.try_add_to_window(increment)
+        total_increment = self._window_increments.get(stream_id, 0) + increment
+        if stream_id not in self.by_stream_id or total_increment > MAX_WINDOW_INCREMENT:
+            return False
+        self._window_increments[stream_id] = total_increment
+        return True
+
+    def _drop_before_queue(self, request: HeldRequest) -> int:
+        """Forget a request that was reset before `_enqueue`. Returns its size."""
+        del self.by_stream_id[request.key]
+        self._window_increments.pop(request.key, None)
+        self._connection.count_received_data(request.message_bytes)
+        return request.message_bytes
+
+    def _cancel(self, stream_id: int) -> None:
+        request = self.by_stream_id.pop(stream_id)
+        self._window_increments.pop(stream_id, None)
+        if isinstance(request, HeldRequest):
+            self._withdraw(request)
+
+    def release(self, stream_id: int, now: float) -> None:
+        """Turn a request into a `Stream`, because `take_frames` has left one of its frames."""
+        request = self.by_stream_id[stream_id]
+        if isinstance(request, HeldRequest):
+            self._withdraw(request)
+            self.start(request)
+        else:
+            self.start(HeldRequest(self, self._connection, stream_id, request, now, b"", 0))
+
+    def _withdraw(self, request: HeldRequest) -> None:
+        self._queue_by_path[request.headers.fields[":path"]].withdraw(request)
+
+    def start(self, request: HeldRequest) -> None:
+        """Parse and serve a request that has left its queue."""
+        del self.by_stream_id[request.key]
+        self._connection.open_stream(request, self._window_increments.pop(request.key, 0))
+
+    def reject(self, stream_ids: Sequence[int], header_block: bytes) -> None:
+        """Respond to requests that have left their queue with a block from `call.encode_error`."""
+        for stream_id in stream_ids:
+            del self.by_stream_id[stream_id]
+        if self._window_increments:
+            for stream_id in stream_ids:
+                self._window_increments.pop(stream_id, None)
+
+        length_and_type = len(header_block) << 8 | _HEADERS_FRAME_TYPE
+        flags = END_HEADERS | END_STREAM
+        frame_headers = [FRAME_HEADER.pack(length_and_type, flags, stream_id) for stream_id in stream_ids]
+        self._connection.write(header_block.join(frame_headers) + header_block)
+
+    def connection_lost(self) -> None:
+        """Withdraw all requests."""
+        for request in self.by_stream_id.values():
+            if isinstance(request, HeldRequest):
+                self._withdraw(request)
+        self.by_stream_id.clear()
+        self._window_increments.clear()
