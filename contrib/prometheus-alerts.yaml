@@ -198,6 +198,15 @@ groups:
           summary: "Writes to {{ $labels.job }} are timing out"
           description: The nodes' logs show where each slow request spent its time.
 
+      - alert: DanubeRaftEtcdPortOverloaded
+        # The two alerts above see neither the wait in the etcd port nor the calls that it rejects.
+        expr: rate(danube_raft_etcd_rejected_calls_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The etcd port of {{ $labels.instance }} rejects calls that it cannot serve in time"
+          description: Reduce the load of the client that `danube-raft doctor` names, or give the nodes more CPU time.
+
       - alert: DanubeRaftNodeBehind
         expr: min_over_time(danube_raft_peer_lag_entries[5m]) > 1000
         for: 5m

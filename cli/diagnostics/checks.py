@@ -24,6 +24,7 @@ from .latency import check_fsync_latency, check_round_trips, check_write_latency
 from .local_advice import adapt_advice
 from .memory import check_memory
 from .network import check_network
+from .overload import check_etcd_overload
 from .recent_events import check_dropped_log_lines, check_elections, check_restarts, check_snapshot_and_digest_jobs
 from .replicas import check_digests, check_lag, check_learners, check_versions
 from .retention import check_history_retention
@@ -73,6 +74,7 @@ CHECKS: dict[str, Callable[[Survey], list[Finding]]] = {
     "memory": check_memory,
     "descriptors": check_file_descriptors,
     "etcd port": check_etcd_connections,
+    "overload": check_etcd_overload,
     "clocks": check_clocks,
     "versions": check_versions,
     "learners": check_learners,

@@ -354,7 +354,20 @@ class EtcdConnections(TypedDict, total=False):
     """Number of connections at which the etcd port rejects new clients."""
 
 
-class EtcdStatus(CertificateStatus, EtcdConnections, total=False):
+class EtcdRejections(TypedDict, total=False):
+    """The calls that the etcd port has rejected with `too many requests`, because it could not serve them in time."""
+
+    etcd_rejected_calls: int
+    """Number of calls that the etcd port has rejected in an overload, since its process started."""
+    etcd_recent_rejected_calls: int
+    """Number of calls that the etcd port has rejected in an overload, in about the last five to ten minutes."""
+    etcd_busiest_host: str
+    """The client host with the most recently rejected calls; empty for a Unix socket, or if there are no such calls."""
+    etcd_busiest_host_rejected_calls: int
+    """Number of recently rejected calls that came from `etcd_busiest_host`."""
+
+
+class EtcdStatus(CertificateStatus, EtcdConnections, EtcdRejections, total=False):
     """The etcd process's report."""
 
 
@@ -505,7 +518,14 @@ class KeyDeliveryStatus(TypedDict, total=False):
 
 
 class SupervisorDiagnostics(
-    DroppedLogLines, EtcdConnections, JobFailures, BackupStatus, CertificateStatus, KeyDeliveryStatus, total=False
+    DroppedLogLines,
+    EtcdConnections,
+    EtcdRejections,
+    JobFailures,
+    BackupStatus,
+    CertificateStatus,
+    KeyDeliveryStatus,
+    total=False,
 ):
     """The part of `diagnostics` that the supervisor provides."""
 

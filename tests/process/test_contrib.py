@@ -220,13 +220,16 @@ def test_expected_alerts_fire_after_15_minutes(tmp_path, metrics, firing):
 
 
 @needs_promtool
-def test_backup_alert_fires_only_for_repeated_failures(tmp_path):
+@pytest.mark.parametrize(
+    ("alert", "counter"), [("BackupFails", "backups_failed"), ("EtcdPortOverloaded", "etcd_rejected_calls")]
+)
+def test_alert_fires_only_for_repeated_failures(tmp_path, alert, counter):
     series = [
-        {"series": series_name("danube_raft_backups_failed_total", host), "values": values}
+        {"series": series_name(f"danube_raft_{counter}_total", host), "values": values}
         for host, values in enumerate(("0+1x15", "0 0 1+0x13"))
     ]
     query = {
-        "expr": 'count(ALERTS{alertname="DanubeRaftBackupFails",alertstate="firing"})',
+        "expr": f'count(ALERTS{{alertname="DanubeRaft{alert}",alertstate="firing"}})',
         "eval_time": "15m",
         "exp_samples": [{"labels": "{}", "value": 1}],
     }

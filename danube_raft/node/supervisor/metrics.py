@@ -135,6 +135,12 @@ COUNTERS = {
         "digests_failed": "Number of state digests that this node failed to compute.",
         "slow_requests": "Number of requests that took longer than slow_request_ms.",
     },
+    ETCD: {
+        "etcd_rejected_calls": (
+            "Number of calls that the etcd port rejected with `too many requests`, because it could not serve them "
+            "in time."
+        ),
+    },
 }
 
 HISTOGRAMS = {

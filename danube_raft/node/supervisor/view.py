@@ -224,21 +224,30 @@ class NodeView:
         return {"log_lines_dropped": 0} if self.log_relay is None else self.log_relay.read_drops()
 
     def _etcd_status(self) -> EtcdStatus:
-        """The connection and certificate keys of the etcd process's report that have a value."""
+        """The keys of the etcd process's report that have a value."""
         status: EtcdStatus = {}
         for process in self.etcd:
+            report = process.report
             for name in (
                 "etcd_certificate_expiry_seconds",
                 "etcd_client_ca_expiry_seconds",
                 "etcd_client_ca_latest_expiry_seconds",
             ):
-                if expiry := process.report.get(name):
+                if expiry := report.get(name):
                     status[name] = expiry
-            if error := process.report.get("etcd_reload_error"):
+            if error := report.get("etcd_reload_error"):
                 status["etcd_reload_error"] = error
-            for count_name in ("etcd_connections", "etcd_connections_max"):
-                if count_name in process.report:
-                    status[count_name] = process.report[count_name]
+            for count_name in (
+                "etcd_connections",
+                "etcd_connections_max",
+                "etcd_rejected_calls",
+                "etcd_recent_rejected_calls",
+                "etcd_busiest_host_rejected_calls",
+            ):
+                if count_name in report:
+                    status[count_name] = report[count_name]
+            if "etcd_busiest_host" in report:
+                status["etcd_busiest_host"] = report["etcd_busiest_host"]
         return status
 
     @property

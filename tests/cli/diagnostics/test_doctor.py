@@ -268,6 +268,22 @@ def test_each_fault_yields_one_finding_with_node_and_advice(healthy_survey, part
     assert finding.step
 
 
+@pytest.mark.parametrize(("host", "client"), [("10.0.0.7", "10.0.0.7"), ("", "on a Unix socket")])
+def test_recent_rejections_name_the_node_and_its_busiest_client(healthy_survey, host, client):
+    """The first node is older and lacks the fields. The last node rejected calls long ago."""
+    older, overloaded, recovered = (node.diagnostics for node in healthy_survey.nodes)
+    older.pop("etcd_recent_rejected_calls", None)
+    overloaded |= {"etcd_rejected_calls": 9_000, "etcd_recent_rejected_calls": 1_500}
+    overloaded |= {"etcd_busiest_host": host, "etcd_busiest_host_rejected_calls": 1_200}
+    recovered |= {"etcd_rejected_calls": 9_000, "etcd_recent_rejected_calls": 0}
+    recovered |= {"etcd_busiest_host": "", "etcd_busiest_host_rejected_calls": 0}
+    (finding,) = problems_and_warnings(healthy_survey)
+    assert (finding.check, finding.level) == ("overload", "warning")
+    assert "host2:7750 rejected 1,500 calls" in finding.text
+    assert f"the busiest client is {client}, with 1,200" in finding.text
+    assert "danube-raft top" in finding.step
+
+
 def test_quorum_finding_severity_rises_as_more_voters_fail(healthy_survey):
     findings = []
     for node in healthy_survey.nodes[1:]:

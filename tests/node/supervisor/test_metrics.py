@@ -117,6 +117,23 @@ def test_metric_values_match_node_status(monitored):
     assert monitored.samples()["proposals_failed_total"] == 1
 
 
+def test_etcd_rejections_reach_diagnostics_and_only_their_total_is_exported(monitored):
+    rejections = {
+        "etcd_rejected_calls": 90,
+        "etcd_recent_rejected_calls": 15,
+        "etcd_busiest_host": "10.0.0.7",
+        "etcd_busiest_host_rejected_calls": 12,
+    }
+    process = ProcessView(ETCD, os.getpid(), 5_000, 0)
+    monitored.view.etcd = (process,)
+    assert not rejections.keys() & monitored.view.diagnostics().keys()
+
+    monitored.view.record_report(process, rejections, Instant.now())
+    assert rejections.items() <= monitored.view.diagnostics().items()
+    assert monitored.samples()["etcd_rejected_calls_total"] == 90
+    assert b"10.0.0.7" not in render(monitored.view, os.getpid())
+
+
 def test_build_info_has_version_label(monitored):
     values = [(labels, value) for name, labels, value in monitored.labelled_samples() if name == "build_info"]
     assert values == [({"version": __version__}, 1)]
