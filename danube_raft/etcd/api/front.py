@@ -47,7 +47,6 @@ from danube_raft.etcd.api.snapshot import SnapshotCalls
 from danube_raft.etcd.api.websocket_gateway import WebSocketCall, serve_websocket
 from danube_raft.etcd.grpc.call import GrpcCall, Rpc, Status
 from danube_raft.etcd.grpc.exchange import Exchange
-from danube_raft.etcd.grpc.held_requests import NO_QUEUES, QueueByPath
 from danube_raft.etcd.grpc.http1 import is_websocket_request
 from danube_raft.version import ETCD_VERSION
 from danube_raft.wire.address import split_host_port
@@ -140,11 +139,7 @@ class EtcdRouter:
         self._callers = Callers(link, has_cluster_key)
         self._health_service = Health()
         self.redirects = Redirects()
-        self._paths_by_queue = {
-            queue: {path: queue for path, path_kind in QUEUE_KIND_BY_PATH.items() if path_kind == kind}
-            for kind, queue in link.call_queues.items()
-        }
-
+        self.queue_by_path = {path: link.call_queues[kind] for path, kind in QUEUE_KIND_BY_PATH.items()}
         for queue in link.call_queues.values():
             queue.can_node_serve = self._can_node_serve
 
@@ -187,14 +182,6 @@ class EtcdRouter:
 
     def _can_node_serve(self) -> bool:
         return self.has_leader and not self.redirects.is_active
-
-    def find_queues(self, connection: object) -> QueueByPath:
-        """Return the methods whose new calls must wait before they are parsed, each with its queue."""
-        queue_by_path = NO_QUEUES
-        for queue, paths in self._paths_by_queue.items():
-            if queue.must_wait(connection):
-                queue_by_path = {**queue_by_path, **paths}
-        return queue_by_path
 
     def serve(self, exchange: Exchange) -> None:
         """Serve a request."""

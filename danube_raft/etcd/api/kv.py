@@ -337,7 +337,9 @@ def put(request: Any) -> Procedure:
         result, reply = yield from _run_as_single_step_txn(put_step(request))
     else:
         lease = to_node_lease_id(request.lease)
-        reply = yield NodeRequest(PutOp(key=request.key, value=request.value, prev=request.prev_kv, lease=lease))
+        reply = yield NodeRequest(PutOp(request.key, request.value, request.prev_kv, lease))
+        if not request.prev_kv:
+            return header_only_response(reply)
         result = PutOp.read_result(reply[REPLY_RESULT:])
 
     if result.previous is None:

@@ -118,7 +118,7 @@ class _EtcdProcess:
         find_user = partial(certificate_user, prefers_last=boot.config.access_policy.uses_last_common_name)
         describe_rejection = self._certificates.describe_rejection
         self._grpc_port = GrpcPort(
-            self._router.serve, connections_max, find_user, describe_rejection, find_queues=self._router.find_queues
+            self._router.serve, connections_max, find_user, describe_rejection, queue_by_path=self._router.queue_by_path
         )
         memory.configure_port(self._grpc_port)
         self._monitoring_port = create_monitoring_port(describe_rejection)

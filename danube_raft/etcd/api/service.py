@@ -26,7 +26,7 @@ from time import monotonic
 from typing import Any, NamedTuple, TypeAlias
 
 from danube_raft.errors import Overloaded, Timeout, Uncertain
-from danube_raft.etcd.api.flow.call_queue import TOO_MANY_REQUESTS, ParsedCall, StartedCall
+from danube_raft.etcd.api.flow.call_queue import TOO_MANY_REQUESTS, CallQueue, ParsedCall, StartedCall
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.flow.client_ids import assign_client_id
 from danube_raft.etcd.api.flow.node_link import CONNECTION_LOST_REPLY, NodeLink
@@ -307,8 +307,8 @@ class Execution:
             slot = self.slot
             self.slot = None
             is_lost = has_timed_out or self._is_cancelled
-            has_reached_node = self._request_id != 0
-            slot.queue.leave(slot, has_succeeded=has_reached_node and not is_lost, is_lost=is_lost)
+            has_succeeded = self._request_id != 0 and not is_lost
+            slot.queue.leave(slot, has_succeeded, is_lost)
 
     def _take_turn(self, turn_request: TakeTurn) -> None:
         assert self._exchange is not None
@@ -351,7 +351,7 @@ class Execution:
                 return
 
         if timeout_ms is None:
-            timeout_ms = min(remaining_ms, self.node_timeout_ms)
+            timeout_ms = remaining_ms if remaining_ms < self.node_timeout_ms else self.node_timeout_ms  # without a call
             call_deadline = now + remaining_ms / 1_000
         else:
             # A request with a timeout of its own waits for other clients, or for work that is paced.
@@ -403,53 +403,65 @@ def require_admin(action: str) -> Generator[NodeRequest, WireReply, None]:
         raise _AdminRequiredError(identity["user"], action)
 
 
-def serve_unary(service: Service, call: Rpc, client: Client, queue_kind: str | None = None) -> None:
-    """Serve a unary call. With `queue_kind`, it takes its turn in that queue of `NodeLink.call_queues`."""
-    queue = None if queue_kind is None else client.link.call_queues[queue_kind]
+@dataclass(slots=True, eq=False, repr=False)
+class _UnaryCall:
+    """The handlers of a unary call. One object takes less time to allocate than a closure for each of them."""
 
-    def on_request(request: Any) -> None:
+    _service: Service
+    _call: Rpc
+    _client: Client
+    _queue: CallQueue | None
+
+    def on_request(self, request: Any) -> None:
         # A unary call has one message. Once work has started, later input must cause neither more work nor an error.
+        call = self._call
         call.on_message = ignore
         call.on_end = ignore
         call.exchange.is_working = True
-        if queue is not None and queue.must_wait(call.exchange.connection):
-            ParsedCall(call, partial(start, request)).wait_in(queue)
+        if self._queue is not None and self._queue.must_wait(call.exchange.connection):
+            ParsedCall(call, partial(self._start, request)).wait_in(self._queue)
         else:
-            start(request)
+            self._start(request)
 
-    def start(request: Any) -> None:
-        exchange = call.exchange
+    def _start(self, request: Any) -> None:
+        exchange = self._call.exchange
         try:
-            timeout_ms = exchange.headers.timeout_ms or MAX_REQUEST_DURATION_MS
-            execution = Execution(client, service(request), on_result, on_error, timeout_ms, exchange)
+            procedure = self._service(request)
         except EtcdError as error:
-            on_error(error)
+            self._on_error(error)
             return
 
+        timeout_ms = exchange.headers.timeout_ms or MAX_REQUEST_DURATION_MS
+        execution = Execution(self._client, procedure, self._on_result, self._on_error, timeout_ms, exchange)
         execution.deadline = exchange.deadline
         execution.node_timeout_ms += exchange.message_bytes // REQUEST_BYTES_PER_ADDED_MS
-        execution.write_error = find_write_size_error(exchange.message_bytes, client.link.config)
-        if queue is not None:
-            execution.slot = queue.enter(exchange)
+        execution.write_error = find_write_size_error(exchange.message_bytes, self._client.link.config)
+        if self._queue is not None:
+            execution.slot = self._queue.enter(exchange)
         exchange.on_close = execution.cancel
         execution.step(None)
 
-    def on_result(response: Any) -> None:
+    def _on_result(self, response: Any) -> None:
         if type(response) in (ChunkedMessage, TurnResult):
-            send_response(call, response, client.link.lanes[LONG_LANE])
+            send_response(self._call, response, self._client.link.lanes[LONG_LANE])
         else:
-            call.finish(response.SerializeToString())
+            self._call.finish(response.SerializeToString())
 
-    def on_error(error: EtcdError) -> None:
+    def _on_error(self, error: EtcdError) -> None:
         if error.text == TOO_MANY_REQUESTS:
-            client.link.rejections.record(call.exchange.caller.host)
-        call.finish(status=error.status, text=error.text)
+            self._client.link.rejections.record(self._call.exchange.caller.host)
+        self._call.finish(status=error.status, text=error.text)
 
-    def on_end() -> None:
-        call.finish(status=Status.INTERNAL, text="grpc: the call has no message")
+    def on_end(self) -> None:
+        self._call.finish(status=Status.INTERNAL, text="grpc: the call has no message")
 
-    call.on_message = on_request
-    call.on_end = on_end
+
+def serve_unary(service: Service, call: Rpc, client: Client, queue_kind: str | None = None) -> None:
+    """Serve a unary call. With `queue_kind`, it takes its turn in that queue of `NodeLink.call_queues`."""
+    queue = None if queue_kind is None else client.link.call_queues[queue_kind]
+    unary_call = _UnaryCall(service, call, client, queue)
+    call.on_message = unary_call.on_request
+    call.on_end = unary_call.on_end
 
 
 def serve_coroutine(service: Callable[[Any, Client], Awaitable[Any]], call: Rpc, client: Client) -> None:

@@ -1,4 +1,4 @@
-"""The unary gRPC calls of a connection that wait before they are parsed.
+"""The unary gRPC calls of a connection, until their queue starts them. Without an overload, it does so at once.
 
     HEADERS ──► opened ── DATA ──► in a queue ──┬── start ──► a `Stream`, as if its frames had just arrived
                                                 ├── reject
@@ -73,43 +73,36 @@ class HeldRequest(NamedTuple):
 class HeldRequestQueue(Protocol):
     """Starts or rejects each request with its `holder`, unless the request is withdrawn before."""
 
-    def add(self, connection: object, calls: Mapping[int, HeldRequest], message_bytes: int) -> None:
-        """Add requests, by their keys. `message_bytes` is their total size."""
+    def submit(self, connection: object, calls: Mapping[int, HeldRequest], message_bytes: int) -> None:
+        """Start or keep requests, which are given by their keys. `message_bytes` is their total size."""
 
     def withdraw(self, call: HeldRequest) -> None:
         """Remove a request that is in this queue."""
 
 
 QueueByPath: TypeAlias = Mapping[str, HeldRequestQueue]
-FindQueues: TypeAlias = Callable[[object], QueueByPath]
-"""Returns the methods whose new requests must wait at the moment, if they come from this connection."""
+"""The methods whose requests are held."""
 NO_QUEUES: Final[QueueByPath] = {}
-
-
-def find_no_queues(_connection: object) -> QueueByPath:
-    """Hold no request."""
-    return NO_QUEUES
 
 
 class HeldRequests:
     """The held requests of one connection."""
 
-    def __init__(self, connection: HoldingConnection, decoder: HeaderDecoder) -> None:
+    def __init__(self, connection: HoldingConnection, decoder: HeaderDecoder, queue_by_path: QueueByPath) -> None:
         self._connection = connection
         self._decoder = decoder
         self.by_stream_id: dict[int, Headers | HeldRequest] = {}
         """A request has only its headers until its message arrives."""
-        self._queue_by_path: dict[str, HeldRequestQueue] = {}
-        """The queues of all methods that this connection has held."""
+        self._queue_by_path = queue_by_path
         self._window_increments: dict[int, int] = {}
 
     def take_frames(  # noqa: C901, PLR0915 -- a function for each frame would double the cost of a request
-        self, data: bytes, offset: int, queue_by_path: QueueByPath, free_count: int, now: float
+        self, data: bytes, offset: int, free_count: int, now: float
     ) -> int:
         """Take frames from `offset` on, with at most `free_count` new requests. Returns the offset of the rest."""
         connection = self._connection
         held = self.by_stream_id
-        self._queue_by_path.update(queue_by_path)
+        queue_by_path = self._queue_by_path
         cached_headers = self._decoder.cache
         if self._decoder.has_dynamic_table:
             free_count = 0
@@ -117,7 +110,6 @@ class HeldRequests:
         requests: dict[int, HeldRequest] = {}
         requests_path = ""
         requests_bytes = 0
-        last_stream_id = connection.last_stream_id
         total_bytes = len(data)
         unpack_frame_header = FRAME_HEADER.unpack_from
 
@@ -133,7 +125,7 @@ class HeldRequests:
                 if (
                     flags != END_HEADERS
                     or free_count <= 0
-                    or not last_stream_id < stream_id < 1 << 31
+                    or not connection.last_stream_id < stream_id < 1 << 31
                     or not stream_id & 1
                 ):
                     break
@@ -142,7 +134,7 @@ class HeldRequests:
                 if headers is None or not headers.is_valid or headers.fields[":path"] not in queue_by_path:
                     break
                 held[stream_id] = headers
-                last_stream_id = stream_id
+                connection.last_stream_id = stream_id
                 free_count -= 1
 
             elif frame_type == _DATA_FRAME_TYPE:
@@ -150,8 +142,9 @@ class HeldRequests:
                 if flags != END_STREAM or not payload_bytes or type(opened) is not Headers:
                     break
                 if opened.fields[":path"] != requests_path:
-                    self._enqueue(requests_path, requests, requests_bytes)
-                    requests = {}
+                    if requests:
+                        self._submit(requests_path, requests, requests_bytes)
+                        requests = {}
                     requests_path = opened.fields[":path"]
                     requests_bytes = 0
                 fields = self, connection, stream_id, opened, now, data[payload_offset:end_offset], payload_bytes
@@ -159,7 +152,7 @@ class HeldRequests:
                 requests_bytes += payload_bytes
 
             elif frame_type == _RST_STREAM_FRAME_TYPE:
-                was_opened = stream_id <= last_stream_id and stream_id & 1
+                was_opened = stream_id <= connection.last_stream_id and stream_id & 1
                 if payload_bytes != UINT32.size or not was_opened or stream_id in connection.streams:
                     break
                 # The request has caused no work, so its reset does not count as a rapid reset.
@@ -174,14 +167,13 @@ class HeldRequests:
                 break
             offset = end_offset
 
-        connection.last_stream_id = last_stream_id
-        self._enqueue(requests_path, requests, requests_bytes)
+        if requests:
+            self._submit(requests_path, requests, requests_bytes)
         return offset
 
-    def _enqueue(self, path: str, requests: Mapping[int, HeldRequest], size_bytes: int) -> None:
-        if requests:
-            self._connection.count_received_data(size_bytes)
-            self._queue_by_path[path].add(self._connection, requests, size_bytes)
+    def _submit(self, path: str, requests: Mapping[int, HeldRequest], size_bytes: int) -> None:
+        self._connection.count_received_data(size_bytes)
+        self._queue_by_path[path].submit(self._connection, requests, size_bytes)
 
     def _try_add_to_window(self, stream_id: int, payload: bytes) -> bool:
         if len(payload) != UINT32.size:
@@ -198,7 +190,7 @@ class HeldRequests:
         return True
 
     def _drop_before_queue(self, request: HeldRequest) -> int:
-        """Forget a request that was reset before `_enqueue`. Returns its size."""
+        """Forget a request that was reset before `_submit`. Returns its size."""
         del self.by_stream_id[request.key]
         self._window_increments.pop(request.key, None)
         self._connection.count_received_data(request.message_bytes)

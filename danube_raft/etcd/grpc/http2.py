@@ -26,9 +26,11 @@ from danube_raft.etcd.grpc.frames import (
     strip_padding,
 )
 from danube_raft.etcd.grpc.headers import HeaderDecoder
-from danube_raft.etcd.grpc.held_requests import FindQueues, HeldRequest, HeldRequests, find_no_queues
+from danube_raft.etcd.grpc.held_requests import NO_QUEUES, HeldRequest, HeldRequests, QueueByPath
 from danube_raft.etcd.grpc.streams import INITIAL_WINDOW_BYTES, Stream, Streams
 
+_FRAME_TYPE_OFFSET = 3
+_HEADERS_FRAME_TYPE = int(FrameType.HEADERS)
 _SETTINGS_PAYLOAD = b"".join(
     frames.SETTING_STRUCT.pack(name, value)
     for name, value in (
@@ -57,7 +59,7 @@ class Http2(Streams):
         serve: RequestHandler,
         caller: Caller = UNKNOWN_CALLER,
         write_later: Callable[[bytes], None] | None = None,
-        find_queues: FindQueues = find_no_queues,
+        queue_by_path: QueueByPath = NO_QUEUES,
     ) -> None:
         """`write_later` is like `write`, but may delay its bytes to coalesce them with the next write."""
         super().__init__(write, caller)
@@ -70,8 +72,7 @@ class Http2(Streams):
 
         self._request_handler = serve
         self._header_decoder = HeaderDecoder()
-        self._find_queues = find_queues
-        self._held = HeldRequests(self, self._header_decoder)
+        self._held = HeldRequests(self, self._header_decoder, queue_by_path)
         """A request is either here or in `streams`."""
         self._received_at = 0.0
         self._buffer = b""
@@ -150,12 +151,9 @@ class Http2(Streams):
         total_bytes = len(data)
         handlers = self._FRAME_HANDLERS
         held = self._held.by_stream_id
-        queue_by_path = self._find_queues(self)
         while offset + FRAME_HEADER_BYTES <= total_bytes:
-            if (queue_by_path or held) and self._partial_headers is None:
-                offset = self._held.take_frames(
-                    data, offset, queue_by_path, self._count_free_streams(), self._received_at
-                )
+            if (held or data[offset + _FRAME_TYPE_OFFSET] == _HEADERS_FRAME_TYPE) and self._partial_headers is None:
+                offset = self._held.take_frames(data, offset, self._count_free_streams(), self._received_at)
                 if offset + FRAME_HEADER_BYTES > total_bytes:
                     break
 
@@ -317,7 +315,7 @@ class Http2(Streams):
             stream.on_data(request.data)
             stream.on_end()
         except Exception:
-            # The caller is not the transport, which would abort the connection.
+            # The caller may not be the transport, which would abort the connection.
             stream.abort()
             raise
 

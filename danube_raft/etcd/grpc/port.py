@@ -20,7 +20,7 @@ from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.exchange import Caller, RequestHandler
 from danube_raft.etcd.grpc.frames import ACK, PREFACE, ConnectionFault, FrameType, pack_frame
 from danube_raft.etcd.grpc.handshake_queue import HostShard
-from danube_raft.etcd.grpc.held_requests import FindQueues, find_no_queues
+from danube_raft.etcd.grpc.held_requests import NO_QUEUES, QueueByPath
 from danube_raft.etcd.grpc.http1 import Http1
 from danube_raft.etcd.grpc.http2 import Http2
 from danube_raft.etcd.grpc.listener import Listener, peer_host
@@ -162,7 +162,7 @@ class HttpConnection(asyncio.Protocol):
         session = self._transport.get_extra_info("ssl_object")
         caller = Caller(self._port.certificate_user(session), host, session is not None, self._is_local)
         if data.startswith(PREFACE[:4]):
-            protocol = Http2(self.write, self._serve, caller, self.write_later, self._port.find_queues)
+            protocol = Http2(self.write, self._serve, caller, self.write_later, self._port.queue_by_path)
             protocol.on_blocked = self._mark_active
             return protocol
         return Http1(self.write, self._serve, caller, self.close)
@@ -284,7 +284,7 @@ class GrpcPort:
         describe_rejection: Callable[[ssl.SSLObject], str] = lambda _: "",
         *,
         evicts_idle: bool = False,
-        find_queues: FindQueues = find_no_queues,
+        queue_by_path: QueueByPath = NO_QUEUES,
     ) -> None:
         """`certificate_user` extracts the user name from a client certificate.
 
@@ -294,7 +294,7 @@ class GrpcPort:
         self._evicts_idle = evicts_idle
         self._describe_rejection = describe_rejection
         self._serve = serve
-        self.find_queues = find_queues
+        self.queue_by_path = queue_by_path
         self.certificate_user = certificate_user
         self.connections: set[HttpConnection] = set()
         self.active_connections: set[HttpConnection] = set()

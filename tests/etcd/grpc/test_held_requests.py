@@ -31,22 +31,22 @@ class Server:
     """A connection, and a queue for its requests to `HELD_PATHS`."""
 
     def __init__(self, holds=True):
-        self.holds, self.waiting, self.requests, self.output = holds, {}, {}, bytearray()
-        self.http2 = Http2(self.output.extend, self._serve, find_queues=self._find_queues)
+        self.waiting, self.requests, self.output = {}, {}, bytearray()
+        self.starts_at_once = False
+        self.http2 = Http2(self.output.extend, self._serve, queue_by_path=dict.fromkeys(HELD_PATHS * holds, self))
         self.http2.receive(PREFACE)
         self.output.clear()
-
-    def _find_queues(self, _connection):
-        return dict.fromkeys(HELD_PATHS, self) if self.holds else {}
 
     def _serve(self, stream):
         request = self.requests[stream.stream_id] = {"stream": stream, "data": bytearray(), "ends": []}
         stream.on_data = request["data"].extend
         stream.on_end = lambda: request["ends"].append(True)
 
-    def add(self, _connection, calls, message_bytes):
+    def submit(self, _connection, calls, message_bytes):
         assert message_bytes == sum(call.message_bytes for call in calls.values())
         self.waiting |= calls
+        if self.starts_at_once:
+            self.start()
 
     def withdraw(self, call):
         del self.waiting[call.key]
@@ -124,7 +124,7 @@ def test_held_requests_equal_those_that_were_not_held(seed):
     peak_waiting_count = 0
     while data:
         size = rng.choice((1, 30, 500))
-        server.holds = rng.random() < 0.9
+        server.starts_at_once = rng.random() < (0.1, 0.7)[seed % 2]
         server.http2.receive(data[:size])
         data = data[size:]
         peak_waiting_count = max(peak_waiting_count, len(server.waiting))
@@ -140,10 +140,8 @@ def test_held_requests_equal_those_that_were_not_held(seed):
 def sender(server):
     """A client whose header blocks are known, because its first call has been served."""
     sender = Sender()
-    server.holds = False
     server.http2.receive(sender.call())
     server.requests.pop(1)["stream"].finish()
-    server.holds = True
     server.output.clear()
     return sender
 
@@ -182,21 +180,21 @@ def test_lost_connection_withdraws_its_requests(server, sender):
 
 
 def test_only_resets_of_started_requests_are_limited(server, sender):
-    def cancel_call():
-        return sender.call() + pack_frame(FrameType.RST_STREAM, 0, sender.stream_id, UINT32.pack(ErrorCode.CANCEL))
+    def pack_reset(stream_id):
+        return pack_frame(FrameType.RST_STREAM, 0, stream_id, UINT32.pack(ErrorCode.CANCEL))
 
     server.http2._remaining_rst_stream_budget = 2
-    server.http2.receive(b"".join(cancel_call() for _ in range(10)))
+    server.http2.receive(b"".join(sender.call() + pack_reset(sender.stream_id) for _ in range(10)))
     assert (server.waiting, server.requests) == ({}, {})
-    server.holds = False
+    server.starts_at_once = True
+    server.http2.receive(b"".join(sender.call() for _ in range(3)))
     with pytest.raises(ConnectionFault):
-        server.http2.receive(b"".join(cancel_call() for _ in range(3)))
+        server.http2.receive(b"".join(map(pack_reset, server.requests)))
 
 
 def test_holding_costs_a_fraction_of_opening_a_stream(server, sender):
-    def count_lines(holds):
-        server.holds = holds
-        data = b"".join(sender.call() for _ in range(100))
+    def count_lines(path):
+        data = b"".join(sender.call(path=path) for _ in range(100))
         return count_executed_lines(lambda: server.http2.receive(data))
 
-    assert count_lines(True) < 0.5 * count_lines(False)
+    assert count_lines("/kv/Put") < 0.5 * count_lines("/kv/Watch")

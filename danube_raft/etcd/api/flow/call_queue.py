@@ -37,6 +37,9 @@ TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"
 _REJECTION_BLOCK: Final = encode_error(Status.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS)
 
 STARTS_PER_ITERATION: Final = 128
+"""With much more, the port would start all that one read returns, and an overload would stay in the sockets."""
+CAUGHT_UP_S: Final = 0.05
+"""An iteration with few calls shows that the sockets are empty. For this long, a burst need not pay for waiting."""
 STARTS_PER_BUSY_ITERATION: Final = 8
 """Applies if more calls than `BUSY_ARRIVAL_COUNT` have arrived in the iteration. Reading then gets most of the time."""
 BUSY_ARRIVAL_COUNT: Final = 128
@@ -157,6 +160,9 @@ class CallQueue:
         self._max_waiting_bytes = 0
 
         self._remaining_starts = STARTS_PER_ITERATION
+        self._busy_at_remaining_starts = 0
+        """The iteration is busy if `_remaining_starts` falls to this."""
+        self._caught_up_until = 0.0
         self._is_starting = False
         """Whether a call is leaving the queue, so that it must not wait again once it is parsed."""
         self._advance_handle: asyncio.Handle | None = None
@@ -183,6 +189,17 @@ class CallQueue:
             return True
         self.window.reset()
         return False
+
+    def submit(self, connection: object, calls: Mapping[int, HeldRequest], message_bytes: int) -> None:
+        """Start the calls of a connection that need not wait, and add the others."""
+        for started_count, call in enumerate(calls.values()):
+            if self.must_wait(connection):
+                if started_count:
+                    message_bytes -= sum(started.message_bytes for started in islice(calls.values(), started_count))
+                    calls = dict(islice(calls.items(), started_count, None))
+                self.add(connection, calls, message_bytes)
+                return
+            call.holder.start(call)
 
     def add(self, connection: object, calls: Mapping[int, WaitingCall], message_bytes: int) -> None:
         """Add calls of a connection, or reject them if the port has no memory for them."""
@@ -248,8 +265,14 @@ class CallQueue:
 
         start_count = STARTS_PER_BUSY_ITERATION if self._arrival_count > BUSY_ARRIVAL_COUNT else STARTS_PER_ITERATION
         start_count += len(self._calls_by_connection)
+        if not (self._calls_by_connection or self._patience.evidence_by_class):
+            if self._remaining_starts > self._busy_at_remaining_starts:
+                self._caught_up_until = now + CAUGHT_UP_S
+            if now < self._caught_up_until:
+                start_count = MAX_STARTS_PER_ITERATION
         self._arrival_count = 0
         self._remaining_starts = min(start_count, MAX_STARTS_PER_ITERATION)
+        self._busy_at_remaining_starts = max(0, self._remaining_starts - BUSY_ARRIVAL_COUNT)
         try:
             while self._remaining_starts > 0 and (connection := self._select_connection()) is not None:
                 self._start_next_call(connection, now)
@@ -358,15 +381,15 @@ class CallQueue:
     def enter(self, exchange: Exchange) -> StartedCall:
         """Add a call that starts now to the window. `leave` must follow."""
         self._remaining_starts -= 1
-        if self._remaining_starts <= 0 and self._advance_handle is None:
+        if self._advance_handle is None and not self._is_starting:
             self._advance_soon()
-        slot = StartedCall(exchange, monotonic())
+        slot = StartedCall()
         slot.queue = self
         slot.was_displaced = False
-        self.window.enter(slot)
+        self.window.enter(slot, exchange, monotonic())
         return slot
 
-    def leave(self, slot: Slot, *, has_succeeded: bool = False, is_lost: bool = False) -> None:
+    def leave(self, slot: Slot, has_succeeded: bool, is_lost: bool) -> None:
         """Remove a started call from the window. It `has_succeeded` if the node has served it, even with an error."""
         now = monotonic()
         exchange = slot.exchange
@@ -374,12 +397,8 @@ class CallQueue:
         if has_succeeded and patience.evidence_by_class:
             patience.record_success(exchange, now)
 
-        window = self.window
-        is_timed = slot is window.timed_slot
-        window.leave(slot)
-        if has_succeeded:
-            window.record_latency(slot, now)
-        if is_timed and (has_succeeded or is_lost):
+        was_timed = self.window.leave(slot, has_succeeded, now)
+        if was_timed and (has_succeeded or is_lost):
             self._adapt_window(slot, now, has_succeeded=has_succeeded)
 
         if self._calls_by_connection:

@@ -56,12 +56,11 @@ class Slot:
 
     __slots__ = ("exchange", "load", "load_before", "started_at")
 
-    def __init__(self, exchange: Exchange, started_at: float) -> None:
-        self.exchange = exchange
-        self.load = 1 + exchange.message_bytes // BYTES_PER_LOAD_UNIT
-        self.load_before = 0
-        """The load of the other calls when it started."""
-        self.started_at = started_at
+    exchange: Exchange
+    load: int
+    load_before: int
+    """The load of the other calls when it started."""
+    started_at: float
 
 
 class CallWindow:
@@ -75,7 +74,7 @@ class CallWindow:
 
         self.timed_slot: Slot | None = None
         """The call whose latency is being measured."""
-        self._timing_started_at = 0.0
+        self._timing_choice_ends_at = 0.0
         self._cpu_sampled_at = 0.0
         self._sampled_busy_ns = 0
 
@@ -102,26 +101,28 @@ class CallWindow:
             connection_count += 1
         return (own_load + 1) * connection_count <= self.limit
 
-    def enter(self, slot: Slot) -> None:
-        """Add a call that starts now."""
-        slot.load_before = self.load
-        # A call that starts only because of its share is not typical of the load.
-        if self.load < self.limit:
-            if self.timed_slot is None:
-                self._start_timing(slot)
-            elif (
-                slot.started_at < self._timing_started_at + TIMING_CHOICE_S and self.load > self.timed_slot.load_before
-            ):
-                self.timed_slot = slot
+    def enter(self, slot: Slot, exchange: Exchange, now: float) -> None:
+        """Add a call that starts now, and fill in its new slot, which saves every call a constructor."""
+        slot.exchange = exchange
+        slot.load = load = 1 + exchange.message_bytes // BYTES_PER_LOAD_UNIT
+        slot.load_before = load_before = self.load
+        slot.started_at = now
+        self.load = load_before + load
+        connection = exchange.connection
+        self._load_by_connection[connection] = self._load_by_connection.get(connection, 0) + load
 
-        connection = slot.exchange.connection
-        self.load += slot.load
-        self._load_by_connection[connection] = self._load_by_connection.get(connection, 0) + slot.load
+        # A call that starts only because of its share is not typical of the load.
+        timed_slot = self.timed_slot
+        if timed_slot is None:
+            if load_before < self.limit:
+                self._start_timing(slot)
+        elif now < self._timing_choice_ends_at and timed_slot.load_before < load_before < self.limit:
+            self.timed_slot = slot
 
     def _start_timing(self, slot: Slot) -> None:
         now = slot.started_at
         self.timed_slot = slot
-        self._timing_started_at = now
+        self._timing_choice_ends_at = now + TIMING_CHOICE_S
         if now >= self._cpu_sampled_at + CPU_SAMPLE_INTERVAL_S:
             self._cpu_sampled_at = now
             self._sampled_busy_ns = sum(cpu_times())
@@ -130,27 +131,28 @@ class CallWindow:
         busy_s = (sum(cpu_times()) - self._sampled_busy_ns) / 1e9
         return busy_s < MAX_BUSY_FRACTION * (now - self._cpu_sampled_at)
 
-    def leave(self, slot: Slot) -> None:
-        """Remove a call. If it is `timed_slot`, `adapt` may follow."""
+    def leave(self, slot: Slot, has_succeeded: bool, now: float) -> bool:
+        """Remove a call. Returns whether it was the timed call, for which `adapt` may follow."""
         connection = slot.exchange.connection
         self.load -= slot.load
-        if remaining_load := self._load_by_connection.pop(connection) - slot.load:
+        if remaining_load := self._load_by_connection[connection] - slot.load:
             self._load_by_connection[connection] = remaining_load
+        else:
+            del self._load_by_connection[connection]
 
-        if slot is self.timed_slot:
-            self.timed_slot = None
+        # The first call of a burst shares its batch with the calls after it, so it was not alone.
+        if has_succeeded and (now - slot.started_at < self._base_latency_s or not (self.load or slot.load_before)):
+            self._base_latency_s = now - slot.started_at
+
+        if slot is not self.timed_slot:
+            return False
+        self.timed_slot = None
+        return True
 
     def record_node_full(self, backlog_load: int, now: float) -> None:
         """Shrink to what the node has accepted."""
         self.limit = max(MIN_LIMIT, min(self.limit, self.load - backlog_load))
         self._node_full_until = now + FULL_NODE_MEMORY_S
-
-    def record_latency(self, slot: Slot, now: float) -> None:
-        """Record a call that has succeeded, and has left the window."""
-        # The first call of a burst shares its batch with the calls after it.
-        was_alone = not slot.load_before and not self.load
-        if was_alone or now - slot.started_at < self._base_latency_s:
-            self._base_latency_s = now - slot.started_at
 
     def adapt(self, slot: Slot, patience_s: float, now: float, *, has_succeeded: bool) -> None:
         """Adapt to the timed call, while the port is congested. The latency of a lost call is only a lower bound."""
