@@ -77,7 +77,7 @@ class HeldRequestQueue(Protocol):
         """Start or keep requests, which are given by their keys. `message_bytes` is their total size."""
 
     def withdraw(self, call: HeldRequest) -> None:
-        """Remove a request that is in this queue."""
+        """Remove a request that was submitted, and has not started."""
 
 
 QueueByPath: TypeAlias = Mapping[str, HeldRequestQueue]

@@ -39,7 +39,8 @@ MAX_STREAM_RESET_BURST = 2 * MAX_CONCURRENT_CALLS
 MAX_STREAM_RESETS_PER_S = 5_000
 """Resets per second by which that allowance recovers.
 
-A client that exhausts it loses the connection (rapid reset, CVE-2023-44487).
+A client that exhausts it loses the connection (rapid reset, CVE-2023-44487). A held request has caused no work,
+so its reset is free (`held_requests.py`).
 """
 PREFACE_TIMEOUT_S = 30.0
 """Timeout for the TLS handshake, and again for the HTTP/2 preface or the head of the first HTTP/1.1 request.

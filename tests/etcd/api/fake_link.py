@@ -14,7 +14,7 @@ def create_open_queues(rejections):
     """Call queues in which no call waits, so that they need no event loop."""
     queues = create_call_queues(rejections, lambda: (0, 0))
     for queue in queues.values():
-        queue._remaining_starts = 10**9
+        queue._remaining_starts, queue._advance_soon = 10**9, lambda: None
     return queues
 
 

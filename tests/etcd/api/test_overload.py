@@ -377,6 +377,25 @@ def test_stale_reads_do_not_wait_for_reads_that_lack_a_quorum(port, monkeypatch,
     assert set(count_outcomes(calls)) == {"ok"}
 
 
+@pytest.mark.parametrize(("iteration_count", "waits"), [(1, False), (20, True)])
+def test_bursts_wait_only_if_the_port_does_not_catch_up_with_its_sockets(port, iteration_count, waits):
+    connection, queue, waiting_counts = Connection(), port.link.call_queues[WRITE], []
+    Call(port, [PUT], 5, 0.01, connection)
+
+    def receive_many_calls(remaining_count):
+        for _ in range(300):
+            call = Call(port, [PUT], 50, 40, connection)
+            call.on_message([PUT])
+        waiting_counts.append(queue.waiting_count)
+        if remaining_count > 1:
+            port.loop.pause_for(SECOND // 100)
+            port.loop.call_soon(receive_many_calls, remaining_count - 1)
+
+    port.loop.call_at(0.02, receive_many_calls, iteration_count)
+    port.run_until(0.3)
+    assert bool(waiting_counts[-1]) == waits
+
+
 def fix_write_window(port, limit):
     queue = port.link.call_queues[WRITE]
     queue.window.limit = limit

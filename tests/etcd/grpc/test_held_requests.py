@@ -5,6 +5,8 @@ import random
 import hpack
 import pytest
 
+from danube_raft.etcd.api.flow.call_queue import CallQueue
+from danube_raft.etcd.api.flow.rejections import Rejections
 from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.call import Status, encode_error
 from danube_raft.etcd.grpc.frames import (
@@ -177,6 +179,23 @@ def test_lost_connection_withdraws_its_requests(server, sender):
     server.http2.receive(sender.call() + sender.open())
     server.http2.connection_lost()
     assert (server.waiting, server.requests, server.http2.is_idle) == ({}, {}, True)
+
+
+def test_exception_in_a_handler_leaves_no_stream_of_its_connection_open():
+    closed_ids, sender = [], Sender()
+
+    def serve(stream):
+        stream.on_close = lambda: closed_ids.append(stream.stream_id)
+        if stream.stream_id == 3:
+            raise RuntimeError("a bug")
+
+    queue = CallQueue(Rejections(), lambda: (0, 0))
+    http2 = Http2(bytearray().extend, serve, queue_by_path=dict.fromkeys(HELD_PATHS, queue))
+    http2.receive(PREFACE + sender.call())
+    with pytest.raises(RuntimeError):
+        http2.receive(sender.call() + sender.call())
+    http2.connection_lost()
+    assert (closed_ids, http2.is_idle) == ([3, 1], True)
 
 
 def test_only_resets_of_started_requests_are_limited(server, sender):

@@ -230,9 +230,10 @@ class CallQueue:
         self._max_waiting_bytes = self.waiting_bytes + free_bytes
 
     def withdraw(self, call: WaitingCall) -> None:
-        """Remove a call that its client has cancelled."""
-        self._remove([call])
-        self._patience.record_loss(call, None, monotonic())
+        """Remove a call that its client has cancelled. It is not here if an exception has interrupted `submit`."""
+        if call.key in self._calls_by_connection.get(call.connection, ()):
+            self._remove([call])
+            self._patience.record_loss(call, None, monotonic())
 
     def _remove(self, removed_calls: list[WaitingCall]) -> None:
         """Remove calls of one connection."""

@@ -66,7 +66,7 @@ class TimedCall(Protocol):
 
     @property
     def arrived_at(self) -> float:
-        """The monotonic time at which the headers arrived."""
+        """The monotonic time of the arrival."""
 
 
 @dataclass(slots=True)
