@@ -132,7 +132,9 @@ def test_guide_examples_run_and_print_documented_output(tmp_path, warm_cli):
             metrics = set(re.findall(r"^# HELP (\S+)", response.read().decode(), re.MULTILINE))
     documented = {name for page in HANDWRITTEN for name in re.findall(r"`(danube_raft_\w+)`", page.read_text())}
     # Only a node with a backup_dir has the metrics of backups, which tests/process/test_backups.py scrapes.
-    assert documented - {"danube_raft_cli", "danube_raft_backups_failed_total"} <= metrics
+    documented -= {"danube_raft_cli", "danube_raft_backups_failed_total"}
+    # Only a node with an etcd port has this one, which tests/node/supervisor/test_metrics.py checks.
+    assert documented - {"danube_raft_etcd_rejected_calls_total"} <= metrics
 
 
 @pytest.mark.process
