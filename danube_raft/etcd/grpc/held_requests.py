@@ -44,6 +44,7 @@ class HoldingConnection(Protocol):
 
     caller: Caller
     write: Callable[[bytes], None]
+    is_behind: bool
     last_stream_id: int
     streams: dict[int, Stream]
 
@@ -73,7 +74,7 @@ class HeldRequest(NamedTuple):
 class HeldRequestQueue(Protocol):
     """Starts or rejects each request with its `holder`, unless the request is withdrawn before."""
 
-    def submit(self, connection: object, calls: Mapping[int, HeldRequest], message_bytes: int) -> None:
+    def submit(self, connection: HoldingConnection, calls: Mapping[int, HeldRequest], message_bytes: int) -> None:
         """Start or keep requests, which are given by their keys. `message_bytes` is their total size."""
 
     def withdraw(self, call: HeldRequest) -> None:

@@ -74,6 +74,8 @@ class Http2(Streams):
         self._header_decoder = HeaderDecoder()
         self._held = HeldRequests(self, self._header_decoder, queue_by_path)
         """A request is either here or in `streams`."""
+        self.is_behind = False
+        """Whether the input that is being processed had piled up in the socket."""
         self._received_at = 0.0
         self._buffer = b""
         self.has_received_opening = False

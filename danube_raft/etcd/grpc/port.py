@@ -36,6 +36,8 @@ INPUT_BUDGET_S = 0.003
 iteration. One read can hold thousands of requests, and other clients would wait for all of them."""
 INPUT_CHUNK_BYTES = 16 << 10
 """Input that is processed between two checks of that time."""
+LARGE_READ_BYTES = 64 << 10
+"""A read of this size shows that input has piled up in the socket."""
 MAX_FLUSH_DELAY_S = 0.1
 """Maximum delay of a ping ack that waits to be sent with a response. Client keepalive timeouts are in seconds."""
 GO_BANDWIDTH_PING_ACK = pack_frame(FrameType.PING, ACK, 0, bytes((2, 4, 16, 16, 9, 14, 7, 7)))
@@ -117,6 +119,8 @@ class HttpConnection(asyncio.Protocol):
             self._protocol = self._detect_protocol(data)
             self._partial_preface = b""
 
+        if isinstance(self._protocol, Http2):
+            self._protocol.is_behind = len(data) >= LARGE_READ_BYTES
         if self._input_backlog:
             self._input_backlog += data
         else:

@@ -28,7 +28,7 @@ from danube_raft.etcd.api.flow.patience import Patience, get_timeout_ms
 from danube_raft.etcd.api.flow.rejections import Rejections
 from danube_raft.etcd.grpc.call import Rpc, Status, encode_error
 from danube_raft.etcd.grpc.exchange import Exchange, ignore
-from danube_raft.etcd.grpc.held_requests import HeldRequest
+from danube_raft.etcd.grpc.held_requests import HeldRequest, HoldingConnection
 from danube_raft.etcd.grpc.limits import MAX_CONCURRENT_CALLS
 from danube_raft.wire.declarations import READ, WRITE
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
@@ -41,7 +41,7 @@ STARTS_PER_ITERATION: Final = 128
 CAUGHT_UP_S: Final = 0.05
 """An iteration with few calls shows that the sockets are empty. For this long, a burst need not pay for waiting."""
 STARTS_PER_BUSY_ITERATION: Final = 8
-"""Applies if more calls than `BUSY_ARRIVAL_COUNT` have arrived in the iteration. Reading then gets most of the time."""
+"""Applies if many calls have arrived in the iteration, or had piled up in a socket. Reading then gets most time."""
 BUSY_ARRIVAL_COUNT: Final = 128
 MAX_STARTS_PER_ITERATION: Final = 1_024
 """Each waiting connection adds a start, up to this total, so that each system call carries several calls."""
@@ -162,6 +162,8 @@ class CallQueue:
         self._remaining_starts = STARTS_PER_ITERATION
         self._busy_at_remaining_starts = 0
         """The iteration is busy if `_remaining_starts` falls to this."""
+        self._is_behind = False
+        """Whether a call of this iteration had piled up in a socket."""
         self._caught_up_until = 0.0
         self._is_starting = False
         """Whether a call is leaving the queue, so that it must not wait again once it is parsed."""
@@ -190,8 +192,10 @@ class CallQueue:
         self.window.reset()
         return False
 
-    def submit(self, connection: object, calls: Mapping[int, HeldRequest], message_bytes: int) -> None:
+    def submit(self, connection: HoldingConnection, calls: Mapping[int, HeldRequest], message_bytes: int) -> None:
         """Start the calls of a connection that need not wait, and add the others."""
+        if connection.is_behind:
+            self._is_behind = True
         for started_count, call in enumerate(calls.values()):
             if self.must_wait(connection):
                 if started_count:
@@ -264,16 +268,7 @@ class CallQueue:
             for connection in connections_with_arrivals:
                 self._reject_late_calls(connection, now)
 
-        start_count = STARTS_PER_BUSY_ITERATION if self._arrival_count > BUSY_ARRIVAL_COUNT else STARTS_PER_ITERATION
-        start_count += len(self._calls_by_connection)
-        if not (self._calls_by_connection or self._patience.evidence_by_class):
-            if self._remaining_starts > self._busy_at_remaining_starts:
-                self._caught_up_until = now + CAUGHT_UP_S
-            if now < self._caught_up_until:
-                start_count = MAX_STARTS_PER_ITERATION
-        self._arrival_count = 0
-        self._remaining_starts = min(start_count, MAX_STARTS_PER_ITERATION)
-        self._busy_at_remaining_starts = max(0, self._remaining_starts - BUSY_ARRIVAL_COUNT)
+        self._grant_starts(now)
         try:
             while self._remaining_starts > 0 and (connection := self._select_connection()) is not None:
                 self._start_next_call(connection, now)
@@ -283,6 +278,21 @@ class CallQueue:
                 self._advance_soon()
             if self._calls_by_connection and self._sweep_timer is None:
                 self._sweep_timer = asyncio.get_running_loop().call_later(SWEEP_INTERVAL_S, self._sweep)
+
+    def _grant_starts(self, now: float) -> None:
+        """Set how many calls may start in the next iteration, from the input of the last one."""
+        is_busy = self._is_behind or self._arrival_count > BUSY_ARRIVAL_COUNT
+        start_count = (STARTS_PER_BUSY_ITERATION if is_busy else STARTS_PER_ITERATION) + len(self._calls_by_connection)
+        if not (self._calls_by_connection or self._patience.evidence_by_class):
+            if not is_busy and self._remaining_starts > self._busy_at_remaining_starts:
+                self._caught_up_until = now + CAUGHT_UP_S
+            if now < self._caught_up_until:
+                start_count = MAX_STARTS_PER_ITERATION
+
+        self._is_behind = False
+        self._arrival_count = 0
+        self._remaining_starts = min(start_count, MAX_STARTS_PER_ITERATION)
+        self._busy_at_remaining_starts = max(0, self._remaining_starts - BUSY_ARRIVAL_COUNT)
 
     def _select_connection(self) -> object:
         """Return the connection whose turn it is, or None if no call may start."""
