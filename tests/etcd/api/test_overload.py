@@ -380,7 +380,8 @@ def test_stale_reads_do_not_wait_for_reads_that_lack_a_quorum(port, monkeypatch,
 @pytest.mark.parametrize(("iteration_count", "waits"), [(1, False), (20, True)])
 def test_bursts_wait_only_if_the_port_does_not_catch_up_with_its_sockets(port, iteration_count, waits):
     connection, queue, waiting_counts = Connection(), port.link.call_queues[WRITE], []
-    Call(port, [PUT], 5, 0.01, connection)
+    for _ in range(2):
+        Call(port, [PUT], 5, 0.01, connection)
 
     def receive_many_calls(remaining_count):
         for _ in range(300):

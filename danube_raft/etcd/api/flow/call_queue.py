@@ -392,7 +392,8 @@ class CallQueue:
     def enter(self, exchange: Exchange) -> StartedCall:
         """Add a call that starts now to the window. `leave` must follow."""
         self._remaining_starts -= 1
-        if self._advance_handle is None and not self._is_starting:
+        is_single_call = not self.window.load and self._remaining_starts > 0
+        if not is_single_call and self._advance_handle is None and not self._is_starting:
             self._advance_soon()
         slot = StartedCall()
         slot.queue = self
