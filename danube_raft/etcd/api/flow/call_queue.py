@@ -410,7 +410,8 @@ class CallQueue:
             patience.record_success(exchange, now)
 
         was_timed = self.window.leave(slot, has_succeeded, now)
-        if was_timed and (has_succeeded or is_lost):
+        may_adapt = self.waiting_count or patience.evidence_by_class or self.window.limit < math.inf
+        if was_timed and may_adapt and (has_succeeded or is_lost):
             self._adapt_window(slot, now, has_succeeded=has_succeeded)
 
         if self._calls_by_connection:
