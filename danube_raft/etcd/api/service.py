@@ -231,8 +231,6 @@ class Execution:
         self._is_cancelled = True
         if self.slot is not None:
             self.slot.queue.record_loss(self.slot)
-        if self._turn is not None:
-            self._turn.record_loss()
 
         if self._last_op_name == _WATCH_POLL_OP_NAME:
             self._client.link.abandon(self._request_id)
@@ -289,17 +287,14 @@ class Execution:
 
         # Without a deadline, the node's own timeout says nothing about the patience of the client.
         has_timed_out = error.code in _OVERLOAD_CODES and not self._is_cancelled
-        if has_timed_out and self.deadline is not None:
-            if self.slot is not None:
-                self.slot.queue.record_loss(self.slot)
-            if self._turn is not None:
-                self._turn.record_loss()
+        if has_timed_out and self.deadline is not None and self.slot is not None:
+            self.slot.queue.record_loss(self.slot)
 
         self._leave_window(has_timed_out=has_timed_out)
         if self._turn is not None:
-            turn = self._turn
-            self._turn = None
-            turn.release()
+            self._turn.release()
+            if self._is_cancelled or (self.deadline is not None and self.deadline <= monotonic()):
+                self._turn.lane.lifo.record_loss(self._turn.exchange.connection)
         self._on_error(error)
 
     def _leave_window(self, *, has_timed_out: bool = False) -> None:

@@ -14,7 +14,7 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader, Overloaded
 from danube_raft.etcd.api import service
-from danube_raft.etcd.api.flow import backlog, call_queue, call_window, node_link, reply_queue, turns
+from danube_raft.etcd.api.flow import backlog, call_queue, call_window, node_link, reply_queue
 from danube_raft.etcd.api.flow.shared_lists import ListTicket
 from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
 from danube_raft.etcd.api.service import Client, NodeRequest
@@ -111,7 +111,7 @@ class Connection:
 class Port:
     def __init__(self, monkeypatch):
         self.loop, self.cpu_s = VirtualLoop(Schedule()), 0.0
-        for module in (call_queue, node_link, service, turns):
+        for module in (call_queue, node_link, service):
             monkeypatch.setattr(module, "monotonic", self.loop.time)
         monkeypatch.setattr(backlog, "uniform", random.Random(1).uniform)
         monkeypatch.setattr(reply_queue, "thread_time", lambda: self.cpu_s)
@@ -213,6 +213,32 @@ def test_overloading_connection_does_not_delay_another(port, queue):
     light_calls = port.offer(rng, 0.2, 0.01, 8, partial(create_call, connection=Connection()))
     port.run_until(11)
     assert set(count_outcomes(light_calls)) == {"ok"}
+
+
+def list_pages(page_count):
+    return [TakeTurn(LONG_LANE), RANGE] * page_count
+
+
+@pytest.mark.parametrize("sends_deadline", [True, False])
+def test_light_lists_are_served_beside_lists_that_never_complete(port, sends_deadline):
+    create_call = partial(Call, port, timeout_s=2, sends_deadline=sends_deadline)
+    connection = Connection()
+    for number in range(100):
+        create_call(list_pages(3 * CAPACITY_PER_S), start_s=0.01 + 0.17 * number, connection=connection)
+    light_calls = [create_call(list_pages(1), start_s=0.5 + number) for number in range(17)]
+    port.run_until(20)
+    assert count_outcomes(light_calls) == {"ok": 17}
+
+
+def test_urgent_lists_overtake_patient_lists_after_cancellations(port):
+    create_call = partial(Call, port, list_pages(2), connection=Connection())
+    patient_calls = [create_call(60) for _ in range(10 * CAPACITY_PER_S)]
+    for number in range(8):
+        create_call(0.5, 0.1 + number, sends_deadline=False)
+    urgent_calls = [create_call(1, 1 + number) for number in range(7)]
+    port.run_until(30)
+    assert count_outcomes(urgent_calls) == {"ok": 7}
+    assert set(count_outcomes(patient_calls)) == {"ok"}
 
 
 @pytest.mark.slow

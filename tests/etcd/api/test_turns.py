@@ -4,7 +4,6 @@ import random
 from collections import Counter
 from contextlib import closing
 from functools import partial
-from time import monotonic
 from types import SimpleNamespace
 
 import pytest
@@ -232,18 +231,17 @@ def test_kept_responses_stay_within_their_limit(port):
     assert (max(kept_counts), {len(call.response.kvs) for call in calls}) == (2, {KEY_COUNT})
 
 
-def test_cancellation_during_a_response_is_a_loss(port, monkeypatch):
+def test_cancellation_during_a_response_lets_new_reads_go_first(port):
     unread = port.start(port.connect(is_reading=False), "Txn", success=[{"request_range": ALL_KEYS}] * 8)
     port.settle()
     port.long_lane.budget_bytes = LIST_BYTES // 4
-    for _ in range(6):
-        port.start()
+    older_calls = [port.start() for _ in range(6)]
     port.settle()
-    monkeypatch.setattr(turns, "monotonic", lambda: monotonic() + 1)
     unread.connection.h2.reset_stream(unread.stream_id)
-    port.connections[1].step()
-    (evidence,) = port.long_lane.patience.evidence_by_class.values()
-    assert evidence.loss_score
+    newest = port.start(**ALL_KEYS, limit=KEY_COUNT)
+    while not newest.is_done:
+        assert port.step() or port.step()
+    assert not older_calls[-1].is_done
 
 
 def test_unsent_responses_delay_only_long_reads(port):

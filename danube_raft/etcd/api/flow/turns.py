@@ -5,7 +5,7 @@ one page and longer reads wait in separate lanes, so that a burst of lists does 
 
 Rules of a lane:
 - At most `MAX_READERS` turns read at a time, in the order of `waiting_turns.py`. A read that waits for its turn holds
-  no records and has no revision yet. In an overload, it is rejected if it would start too late (`patience.py`).
+  no records and has no revision yet.
 - The lane is *full* if its turns, except the largest, hold `budget_bytes`. Then no turn starts, and only the largest
   may read another page. The largest turn therefore always completes, and partly read ranges cannot deadlock:
 
@@ -34,13 +34,11 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Callable
-from time import monotonic
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 from weakref import WeakSet
 
 from danube_raft.config import MIB
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
-from danube_raft.etcd.api.flow.patience import Patience
 from danube_raft.etcd.api.flow.shared_lists import ListTicket, SharedLists
 from danube_raft.etcd.api.flow.waiting_turns import WaitingTurns
 from danube_raft.etcd.api.records import EtcdError, server_error
@@ -110,8 +108,6 @@ class Turn:
         self.held_bytes = 0
         self.granted_bytes = 0
         """Up to this size, the response reuses the memory of aborted reads, which the system may not show as free."""
-        self.started_at: float | None = None
-        """When it has stopped waiting, and has started to read."""
         self.is_sending = False
         self.resume: Callable[[EtcdError | None], None] | None = None
         """Continues the procedure. It is set while the turn waits to start, or to read its next page."""
@@ -119,15 +115,6 @@ class Turn:
     def release(self) -> None:
         """End the turn, or stop waiting for it."""
         self.lane.release(self)
-
-    def record_loss(self) -> None:
-        """Record that the call has expired, or was cancelled."""
-        if self.lane.has_waiting_turns:
-            self.lane.patience.record_loss(self.exchange, self.started_at, monotonic())
-
-    def record_success(self) -> None:
-        """Record that the response has been sent."""
-        self.lane.patience.record_success(self.exchange, monotonic())
 
 
 class _Delivery:
@@ -180,7 +167,7 @@ class Lane:
 
         self._order: WaitingTurns[Turn] = WaitingTurns()
         self._waiting = self._order.by_connection
-        self.patience = Patience()
+        self.lifo = self._order.lifo
         self._shared_lists = SharedLists(lambda: self.budget_bytes // CONNECTION_SHARE_DIVISOR)
         self._waiting_bytes = 0
 
@@ -299,19 +286,16 @@ class Lane:
             self._stall_timer = None
 
     def _start_waiting(self, turn: Turn) -> None:
+        identical_count = 0
         if turn.ticket is not None:
+            identical_count = self._shared_lists.counts[turn.ticket.request]
             self._shared_lists.add(turn.ticket)
-        self.patience.record_arrival(not self._waiting, monotonic())
-        self._order.add(turn.exchange.connection, turn)
+        self._order.add(turn.exchange.connection, turn, identical_count)
         self._waiting_bytes += turn.waiting_bytes
 
     def _stop_waiting(self, turn: Turn) -> None:
         self._order.remove(turn.exchange.connection, turn)
         self._waiting_bytes -= turn.waiting_bytes
-
-    @property
-    def has_waiting_turns(self) -> bool:
-        return bool(self._waiting)
 
     @property
     def is_full(self) -> bool:
@@ -329,10 +313,6 @@ class Lane:
                 if resume is None:
                     break
                 if turn not in self._started:
-                    if self._is_too_late(turn):
-                        self.release(turn)
-                        resume(server_error(Status.RESOURCE_EXHAUSTED, "too many requests"))
-                        continue
                     self._start_reading(turn)
                 turn.resume = None
                 self._order.charge_page(turn.exchange.connection)
@@ -340,15 +320,8 @@ class Lane:
         finally:
             self._is_advancing = False
 
-    def _is_too_late(self, turn: Turn) -> bool:
-        if not self.patience.evidence_by_class:
-            return False
-        turns = self._waiting[turn.exchange.connection]
-        return self.patience.is_too_old(turn.exchange, len(turns), next(reversed(turns)).exchange, monotonic())
-
     def _start_reading(self, turn: Turn) -> None:
         self._stop_waiting(turn)
-        turn.started_at = monotonic()
         weight = 1.0
         if turn.ticket is not None and (outcome := turn.ticket.find_outcome()) is not None:
             turn.held_bytes = outcome.size_bytes
@@ -467,8 +440,7 @@ def send_response(call: Rpc, result: Any, long_lane: Lane) -> None:
         turn = None
     message = response if type(response) is ChunkedMessage else ChunkedMessage(response)
 
-    was_cancelled = call.exchange.is_finished
-    if was_cancelled:
+    if call.exchange.is_finished:
         call.finish()
     elif message.size_bytes <= SMALL_READ_BYTES or (turn is None and long_lane.is_full):
         call.finish(message.SerializeToString())
@@ -477,8 +449,6 @@ def send_response(call: Rpc, result: Any, long_lane: Lane) -> None:
         return
 
     if turn is not None:
-        if not was_cancelled:
-            turn.record_success()
         turn.release()
 
 
@@ -489,9 +459,8 @@ def _send_in_parts(call: Rpc, message: ChunkedMessage, turn: Turn) -> None:
 
     def on_close() -> None:
         if message.items:
-            turn.record_loss()
-        else:
-            turn.record_success()
+            # The turn started too late for its client, and so would the next one in the order of arrival.
+            turn.lane.lifo.record_loss(call.exchange.connection)
         turn.release()
 
     call.exchange.on_close = on_close

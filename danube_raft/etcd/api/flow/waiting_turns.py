@@ -1,6 +1,9 @@
 """The order in which the reads of a lane (`turns.py`) start. Each step takes amortized logarithmic time.
 
-Connections share the lane by fair queuing (`node/fair_queue.py`), and each page costs the same.
+- Connections share the lane by fair queuing (`node/fair_queue.py`), and each page costs the same.
+- While clients give up, new reads go first (`adaptive_lifo.py`).
+- Identical lists overtake in *cohorts*, so that one read serves a cohort. The newest list is newer than every shared
+  response (`shared_lists.py`), so if it always went first, an overload would end the sharing and sustain itself.
 """
 
 from __future__ import annotations
@@ -8,12 +11,16 @@ from __future__ import annotations
 import itertools
 from collections import OrderedDict
 from collections.abc import Iterator
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from sortedcontainers import SortedList
 
+from danube_raft.etcd.api.flow.adaptive_lifo import AdaptiveLifo
 from danube_raft.etcd.api.flow.client_ids import assign_client_id
 from danube_raft.node.fair_queue import FairClock
+
+COHORT_DIVISOR: Final = 4
+"""A cohort is this fraction of the identical lists in the lane, so it arrives within that fraction of their timeout."""
 
 TurnT = TypeVar("TurnT")
 
@@ -24,22 +31,41 @@ class WaitingTurns(Generic[TurnT]):
     def __init__(self) -> None:
         self.by_connection: dict[object, OrderedDict[TurnT, int]] = {}
         """Each turn has its position in the order of arrival. No queue is empty."""
+        self.lifo = AdaptiveLifo(self.by_connection)
         self._clock = FairClock()
         self._positions = itertools.count(1)
+        self._cohort: dict[object, int] = {}
+        """The connections that will overtake together, with their positions."""
         self._heads: dict[object, tuple[float, int, TurnT]] = {}
         """By connection: its finish tag, the position of its head, and the head."""
         self._heads_by_tag = SortedList()
         self._heads_by_position = SortedList()
 
-    def add(self, connection: object, turn: TurnT) -> None:
-        """Add a turn behind the others of its connection."""
+    def add(self, connection: object, turn: TurnT, identical_count: int) -> None:
+        """Add a turn that may share its response with `identical_count` turns."""
         position = next(self._positions)
+        overtakes = self.lifo.try_overtake(connection)
         if connection in self.by_connection:
-            self.by_connection[connection][turn] = position
+            finish_tag = self._remove_head(connection)
+        elif overtakes and identical_count < COHORT_DIVISOR:
+            finish_tag = -position
         else:
-            self.by_connection[connection] = OrderedDict({turn: position})
             finish_tag, _ = self._clock.assign_tags(assign_client_id(connection))
-            self._add_head(connection, finish_tag)
+            if overtakes:
+                self._join_cohort(connection, position, identical_count // COHORT_DIVISOR)
+
+        queue = self.by_connection.setdefault(connection, OrderedDict())
+        queue[turn] = position
+        queue.move_to_end(turn, last=not overtakes)
+        self._add_head(connection, finish_tag)
+
+    def _join_cohort(self, connection: object, position: int, cohort_size: int) -> None:
+        if len(self._cohort) >= cohort_size:
+            for member, member_position in self._cohort.items():
+                self._remove_head(member)
+                self._add_head(member, -member_position)
+            self._cohort.clear()
+        self._cohort[connection] = position
 
     def remove(self, connection: object, turn: TurnT) -> None:
         """Remove a waiting turn."""
@@ -49,6 +75,8 @@ class WaitingTurns(Generic[TurnT]):
             self._add_head(connection, finish_tag)
         else:
             del self.by_connection[connection]
+            self._cohort.pop(connection, None)
+            self.lifo.forget(connection)
 
     def charge_page(self, connection: object) -> None:
         """Record that a connection reads a page."""
