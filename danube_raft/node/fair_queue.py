@@ -68,12 +68,18 @@ class FairQueue(Generic[ItemT]):
         for items in self.items_by_client.values():
             yield from items
 
-    def push(self, client: Hashable, item: ItemT, first_cost: float = 0.0) -> None:
-        """Add an item behind the other items of its client. `first_cost` is the estimate if the client is new."""
+    def push(self, client: Hashable, item: ItemT, first_cost: float = 0.0, overtakes: bool = False) -> None:
+        """Add an item behind the other items of its client. `first_cost` is the estimate if the client is new.
+
+        An item that `overtakes` goes before those items, or if there are none, before the other clients.
+        """
         if client not in self.items_by_client:
             self.items_by_client[client] = deque()
-            self._schedule(client, first_cost)
-        self.items_by_client[client].append(item)
+            self._schedule(client, first_cost, overtakes)
+        if overtakes:
+            self.items_by_client[client].appendleft(item)
+        else:
+            self.items_by_client[client].append(item)
 
     def pop(self) -> ItemT:
         """Remove and return the item to serve next."""
@@ -93,7 +99,10 @@ class FairQueue(Generic[ItemT]):
         else:
             del self.items_by_client[client]
 
-    def _schedule(self, client: Hashable, first_cost: float = 0.0) -> None:
+    def _schedule(self, client: Hashable, first_cost: float = 0.0, overtakes: bool = False) -> None:
         self._sequence_number += 1
+        number = self._sequence_number
         finish_tag, start_tag = self._clock.assign_tags(client, first_cost)
-        heappush(self._heap, (finish_tag, start_tag, self._sequence_number, client))
+        # No finish tag is negative, so an item that overtakes goes before all others.
+        priority = -number if overtakes else finish_tag
+        heappush(self._heap, (priority, start_tag, number, client))

@@ -230,12 +230,13 @@ def test_light_lists_are_served_beside_lists_that_never_complete(port, sends_dea
     assert count_outcomes(light_calls) == {"ok": 17}
 
 
-def test_urgent_lists_overtake_patient_lists_after_cancellations(port):
-    create_call = partial(Call, port, list_pages(2), connection=Connection())
-    patient_calls = [create_call(60) for _ in range(10 * CAPACITY_PER_S)]
+@pytest.mark.parametrize("queue", ["lane", "replies"])
+def test_urgent_lists_overtake_patient_lists_after_cancellations(port, queue):
+    create_call = partial(Call, port, STEPS_BY_QUEUE[queue], connection=Connection())
+    patient_calls = [create_call(60, 0.01 + number / (4 * CAPACITY_PER_S)) for number in range(7 * CAPACITY_PER_S)]
     for number in range(8):
-        create_call(0.5, 0.1 + number, sends_deadline=False)
-    urgent_calls = [create_call(1, 1 + number) for number in range(7)]
+        create_call(0.5, 2.1 + number / 2, sends_deadline=False)
+    urgent_calls = [create_call(1, 3 + number / 4) for number in range(7)]
     port.run_until(30)
     assert count_outcomes(urgent_calls) == {"ok": 7}
     assert set(count_outcomes(patient_calls)) == {"ok"}

@@ -16,7 +16,7 @@
     node_socket.py, reply_decoder.py      the socket; decodes its messages
     large_reads.py, shared_lists.py       how a read finds that it is large; identical lists share one read
     chunks.py, response_memory.py         a large response, and whether the node has the memory for it
-    adaptive_lifo.py                      lets new large reads go first while clients give up
+    adaptive_lifo.py                      lets new large reads and replies go first while clients give up
     client_ids.py                         numbers the connections
     bounded_selector.py                   gives the replies a turn while thousands of clients have input
 

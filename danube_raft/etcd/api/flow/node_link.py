@@ -76,7 +76,7 @@ CONNECTION_LOST_REPLY: Final = (VERSION, 0, Uncertain.code, 0, 0, 0, 0, "the con
 """The response to every request that was in flight when the connection was lost."""
 OVERLOADED_REPLY: Final = (VERSION, 0, Overloaded.code, 0, 0, 0, 0, "too many requests are waiting for this node", None)
 BACKLOG_TIMEOUT_REPLY: Final = (VERSION, 0, Overloaded.code, 0, 0, 0, 0, "a queue of this node is full", None)
-"""The response to a request that has waited in the backlog or the reply queue for too long."""
+"""The response to a request that has waited in the backlog for too long."""
 _TOO_LARGE_MESSAGE: Final = f"the limit is {MAX_COMMAND_BYTES} bytes after the translation for the node"
 TOO_LARGE_REPLY: Final = (VERSION, 0, RequestTooLarge.code, 0, 0, 0, 0, _TOO_LARGE_MESSAGE, None)
 
@@ -101,10 +101,6 @@ def _deduct_queue_time(frame: list[PendingRequest]) -> list[PendingRequest]:
     for request in live_requests:
         request.repack(now)
     return live_requests
-
-
-def _try_displace(request: PendingRequest) -> bool:
-    return request.slot is not None and request.slot.queue.try_displace(request.slot)
 
 
 class NodeLink:
@@ -243,6 +239,7 @@ class NodeLink:
             self.abandon(request_id)
         else:
             request.is_cancelled = True
+            self._reply_queue.record_loss(request.client_id)
 
     def abandon(self, request_id: int, reply: WireReply = CONNECTION_LOST_REPLY) -> None:
         """Stop waiting for the response to a request. Its callback receives `reply`."""
@@ -285,7 +282,7 @@ class NodeLink:
     def _resend(self, request_id: int) -> bool:
         """Send a request of the backlog again. Returns False if it was displaced, so that another may be sent."""
         request = self._pending_requests[request_id]
-        if _try_displace(request):
+        if request.slot is not None and request.slot.queue.try_displace(request.slot):
             self._expire(request)
             return False
 
@@ -393,8 +390,8 @@ class NodeLink:
         request = self._pending_requests.get(read_request_id(memoryview(reply)))
         if request is None:
             return
-        if request.kind == READ and (request.is_cancelled or _try_displace(request)):
-            self.abandon(request.id, CONNECTION_LOST_REPLY if request.is_cancelled else BACKLOG_TIMEOUT_REPLY)
+        if request.is_cancelled and request.kind == READ:
+            self.abandon(request.id)
             self._backlog.release(READ)
             return
 

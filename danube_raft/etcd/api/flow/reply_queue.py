@@ -2,8 +2,7 @@
 
 Translating records takes longer than reading them, so the replies to a heavy client accumulate here, still encoded.
 Connections share the CPU time by fair queuing (`node/fair_queue.py`). After each `TIME_SLICE_S`, the event loop serves
-new requests, small replies and watch events, none of which wait here. In an overload, the reply to a read is dropped
-if it is too old (`patience.py`).
+new requests, small replies and watch events, none of which wait here.
 
 While the queue is full, a connection with replies in it sends no more reads to the node (`backlog.py`):
 
@@ -17,6 +16,7 @@ from collections.abc import Callable
 from time import thread_time
 from typing import Final
 
+from danube_raft.etcd.api.flow.adaptive_lifo import AdaptiveLifo
 from danube_raft.node.fair_queue import FairQueue
 
 MAX_IMMEDIATE_REPLY_BYTES: Final = 2 << 10
@@ -31,16 +31,24 @@ class ReplyQueue:
 
     def __init__(self, deliver: Callable[[bytes], None]) -> None:
         self._deliver = deliver
-        self._replies: FairQueue[bytes] = FairQueue()
+        self._replies: FairQueue[tuple[int, bytes]] = FairQueue()
+        self._lifo = AdaptiveLifo(self._replies.items_by_client)
         self._queued_bytes = 0
         self._next_slice: asyncio.Handle | None = None
         self.is_full = False
 
     def add(self, client_id: int, reply: bytes) -> None:
         """Queue a reply for a later event-loop iteration."""
-        self._replies.push(client_id, reply)
+        overtakes = self._lifo.try_overtake(client_id)
+        self._replies.push(client_id, (client_id, reply), overtakes=overtakes)
         self._count_bytes(len(reply))
         self._schedule_slice()
+
+    def record_loss(self, client_id: int | None) -> None:
+        """Record that a client has cancelled a request. Its reply stays, and is cheap to deliver."""
+        if replies := self._replies.items_by_client.get(client_id):
+            # With a single reply, there is nothing to reorder within the client. None lets new clients overtake others.
+            self._lifo.record_loss(client_id if len(replies) > 1 else None)
 
     def has_replies(self) -> bool:
         """Whether any reply is waiting."""
@@ -62,13 +70,15 @@ class ReplyQueue:
         now = thread_time()
         ends_at = now + TIME_SLICE_S
         while self._replies.items_by_client and now < ends_at:
-            reply = self._replies.pop()
+            client_id, reply = self._replies.pop()
             self._count_bytes(-len(reply))
             self._deliver(reply)
 
             started_at = now
             now = thread_time()
             self._replies.charge(now - started_at)
+            if client_id not in self._replies.items_by_client:
+                self._lifo.forget(client_id)
 
         self._next_slice = None
         self._schedule_slice()
