@@ -68,7 +68,7 @@ class Exchange(ABC):
         self.headers = headers
         self.caller = caller
         self.arrived_at = monotonic() if arrived_at is None else arrived_at
-        """The monotonic time at which the headers arrived, or the message of a held request."""
+        """The monotonic time at which the headers arrived."""
         self.deadline = None if headers.timeout_ms is None else self.arrived_at + headers.timeout_ms / 1_000
         """The monotonic time at which the client gives up, if it has sent a timeout."""
         self.is_finished = False

@@ -13,7 +13,7 @@ decides what is valid.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, NamedTuple, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol, TypeAlias, final
 
 from danube_raft.etcd.grpc.exchange import Caller
 from danube_raft.etcd.grpc.frames import (
@@ -58,6 +58,7 @@ class HoldingConnection(Protocol):
         """Restore the receive window of the connection."""
 
 
+@final
 class HeldRequest(NamedTuple):
     """A request that waits in a queue."""
 
@@ -67,6 +68,7 @@ class HeldRequest(NamedTuple):
     """The stream ID."""
     headers: Headers
     arrived_at: float
+    """When the headers arrived. Their timeout counts from then, however long flow control delays the message."""
     data: bytes
     message_bytes: int
 
@@ -92,8 +94,8 @@ class HeldRequests:
     def __init__(self, connection: HoldingConnection, decoder: HeaderDecoder, queue_by_path: QueueByPath) -> None:
         self._connection = connection
         self._decoder = decoder
-        self.by_stream_id: dict[int, Headers | HeldRequest] = {}
-        """A request has only its headers until its message arrives."""
+        self.by_stream_id: dict[int, tuple[Headers, float] | HeldRequest] = {}
+        """Until its message arrives, a request has only its headers and the time of their arrival."""
         self._queue_by_path = queue_by_path
         self._window_increments: dict[int, int] = {}
 
@@ -134,21 +136,23 @@ class HeldRequests:
                 headers = cached_headers.get(block) or self._decoder.find_by_other_timeout(block)
                 if headers is None or not headers.is_valid or headers.fields[":path"] not in queue_by_path:
                     break
-                held[stream_id] = headers
+                held[stream_id] = headers, now
                 connection.last_stream_id = stream_id
                 free_count -= 1
 
             elif frame_type == _DATA_FRAME_TYPE:
                 opened = held.get(stream_id)
-                if flags != END_STREAM or not payload_bytes or type(opened) is not Headers:
+                if flags != END_STREAM or not payload_bytes or opened is None or type(opened) is HeldRequest:
                     break
-                if opened.fields[":path"] != requests_path:
+                headers, arrived_at = opened
+                if headers.fields[":path"] != requests_path:
                     if requests:
                         self._submit(requests_path, requests, requests_bytes)
                         requests = {}
-                    requests_path = opened.fields[":path"]
+                    requests_path = headers.fields[":path"]
                     requests_bytes = 0
-                fields = self, connection, stream_id, opened, now, data[payload_offset:end_offset], payload_bytes
+                payload = data[payload_offset:end_offset]
+                fields = self, connection, stream_id, headers, arrived_at, payload, payload_bytes
                 held[stream_id] = requests[stream_id] = _new_tuple(HeldRequest, fields)
                 requests_bytes += payload_bytes
 
@@ -203,14 +207,15 @@ class HeldRequests:
         if isinstance(request, HeldRequest):
             self._withdraw(request)
 
-    def release(self, stream_id: int, now: float) -> None:
+    def release(self, stream_id: int) -> None:
         """Turn a request into a `Stream`, because `take_frames` has left one of its frames."""
         request = self.by_stream_id[stream_id]
         if isinstance(request, HeldRequest):
             self._withdraw(request)
             self.start(request)
         else:
-            self.start(HeldRequest(self, self._connection, stream_id, request, now, b"", 0))
+            headers, arrived_at = request
+            self.start(HeldRequest(self, self._connection, stream_id, headers, arrived_at, b"", 0))
 
     def _withdraw(self, request: HeldRequest) -> None:
         self._queue_by_path[request.headers.fields[":path"]].withdraw(request)

@@ -179,7 +179,7 @@ class Http2(Streams):
                 self._count_control_frame()
                 continue
             if stream_id in held:
-                self._held.release(stream_id, self._received_at)
+                self._held.release(stream_id)
             try:
                 handlers[frame_type](self, flags, stream_id, data[payload_offset:offset])
             except StreamFault as fault:

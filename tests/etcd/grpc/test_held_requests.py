@@ -161,11 +161,13 @@ def test_rejected_request_never_reaches_its_handler(server, sender):
     assert (server.requests, server.http2.is_idle) == ({}, True)
 
 
-def test_deadline_counts_from_the_arrival(server, sender):
-    server.http2.receive(sender.call())
-    arrived_at = server.waiting[3].arrived_at
+@pytest.mark.parametrize("flags", [END_STREAM, 0])
+def test_deadline_counts_from_the_arrival_of_the_headers(server, sender, monkeypatch, flags):
+    monkeypatch.setattr("danube_raft.etcd.grpc.http2.monotonic", iter((100, 103)).__next__)
+    server.http2.receive(sender.open(timeout="5S"))
+    server.http2.receive(pack_frame(FrameType.DATA, flags, 3, b"message"))
     server.start()
-    assert server.requests[3]["stream"].deadline == arrived_at + 5
+    assert server.requests[3]["stream"].deadline == 105
 
 
 def test_held_requests_count_against_the_limit_of_streams(server, sender, monkeypatch):
