@@ -83,6 +83,8 @@ poller.register(reader, zmq.POLLIN)
 waiter = gevent.spawn(poller.poll)
 gevent.idle()
 
+# gevent would install its handler only after the fork, and so never notice a child that has exited by then.
+gevent.get_hub().loop.install_sigchld()
 child = os.fork()
 if child == 0:
     os.write(writer, b"x")
