@@ -54,7 +54,7 @@ def measure_etcd_spike(setup: Setup, spike: Spike, log_dir: Path, await_batch: C
         options = options._replace(name=HEAVY, client_count=spike.client_count, uses_gateway=kind.uses_gateway)
         heavy = connect(options._replace(endpoints=[cluster.etcd_url(leader)]) if kind.has_one_endpoint else options)
         await_batch()
-        load = Load(kind.calls, timeout_s=kind.timeout_s)
+        load = Load(kind.calls, kind.value_bytes, kind.timeout_s)
         heavy.run(Load(worker_count=1))  # Gets need a value.
         heavy.run(load._replace(worker_count=WORKER_COUNT, duration_s=WARM_UP_S))
         for clients in (light, heavy):

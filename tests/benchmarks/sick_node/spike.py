@@ -7,6 +7,8 @@ the multiple. Without seeds, six clients offer twice the best rate to nodes with
 kinds of load on the etcd port (by default, each Go client connects to all three nodes, with deadlines of 5 s):
   puts, gets, txns  puts of 100 bytes; linearizable gets; Kubernetes' transactions (compare the revision, put, else get)
   mix               a third of each
+  txns-4k           transactions with values of 4 KiB, like Kubernetes' objects
+  puts-32k          puts of 32 KiB, whose messages take several frames
   one-connection    puts of one client, whose only endpoint is the leader
   many-connections  puts of 100 clients, on 300 connections
   tls-tokens        puts over TLS, of a user with a token

@@ -13,6 +13,7 @@ class Kind(NamedTuple):
     """A kind of load on the etcd port. A number other than 0 replaces the case's own."""
 
     calls: str = "put"
+    value_bytes: int = 100
     timeout_s: float = 5
     client_count: int = 0
     millicores: int = 0
@@ -28,6 +29,8 @@ KINDS = {
     "txns": Kind("txn"),
     "gets": Kind("get"),
     "mix": Kind("mix"),
+    "txns-4k": Kind("txn", value_bytes=4 << 10),
+    "puts-32k": Kind(value_bytes=32 << 10),
     "one-connection": Kind(client_count=1, has_one_endpoint=True),
     "many-connections": Kind(client_count=100),
     "tls-tokens": Kind(is_secure=True),
