@@ -424,6 +424,26 @@ def test_bursts_wait_only_if_the_port_does_not_catch_up_with_its_sockets(port, i
     assert bool(waiting_counts[-1]) == waits
 
 
+def test_large_calls_wait_in_the_port_before_any_is_lost(port, monkeypatch):
+    monkeypatch.setattr(call_window, "cpu_times", lambda: (0, int(port.loop.time() * 1e9)))
+    port.node.slot_count = 2_500
+    create_call = partial(Call, port, [PUT], 10, message_bytes=256 << 10)
+    port.offer(random.Random(1), 3, 0.01, 8, partial(create_call, connection=Connection()))
+    light_call = Call(port, [PUT], 5, 7)
+    port.run_until(12)
+    assert light_call.outcome == "ok"
+
+
+def test_small_window_rejects_no_burst_that_fits_the_port_and_the_node(port, monkeypatch):
+    monkeypatch.setattr(node_link, "MAX_QUEUE_BYTES", 500_000)
+    port.node.slot_count = 100
+    port.link.call_queues[WRITE].window.limit = 4
+    connection = Connection()
+    calls = [Call(port, [PUT], 30, 0.01 + number / 5_000, connection, message_bytes=5_000) for number in range(150)]
+    port.run_until(30)
+    assert set(count_outcomes(calls)) == {"ok"}
+
+
 def fix_write_window(port, limit):
     queue = port.link.call_queues[WRITE]
     queue.window.limit = limit
@@ -443,6 +463,7 @@ def test_small_calls_do_not_run_at_the_pace_of_large_ones(port):
 
 def test_full_port_rejects_new_calls_but_not_another_connection(port, monkeypatch):
     monkeypatch.setattr(node_link, "MAX_QUEUE_BYTES", 500_000)
+    port.node.slot_count = 100
     fix_write_window(port, 4)
     connection = Connection()
     calls = [Call(port, [PUT], 30, connection=connection, message_bytes=100_000) for _ in range(20)]
@@ -450,7 +471,7 @@ def test_full_port_rejects_new_calls_but_not_another_connection(port, monkeypatc
     port.run_until(5)
     assert count_outcomes(calls) == {"ok": 6, call_queue.TOO_MANY_REQUESTS: 14}
     assert set(count_outcomes(light_calls)) == {"ok"}
-    assert len(port.node.timeouts_ms) <= 16 + 10, "a rejected call never reaches the node"
+    assert len(port.node.timeouts_ms) == 16, "a rejected call never reaches the node"
     assert port.link.rejections.report(5) == {
         "etcd_rejected_calls": 14,
         "etcd_recent_rejected_calls": 14,

@@ -23,7 +23,7 @@ from itertools import islice
 from time import monotonic
 from typing import Final, TypeAlias
 
-from danube_raft.etcd.api.flow.call_window import CallWindow, Slot
+from danube_raft.etcd.api.flow.call_window import BYTES_PER_LOAD_UNIT, CallWindow, Slot
 from danube_raft.etcd.api.flow.patience import Patience, get_timeout_ms
 from danube_raft.etcd.api.flow.rejections import Rejections
 from danube_raft.etcd.grpc.call import Rpc, Status, encode_error
@@ -47,6 +47,10 @@ MAX_STARTS_PER_ITERATION: Final = 1_024
 """Each waiting connection adds a start, up to this total, so that each system call carries several calls."""
 CONGESTION_COUNT: Final = 256
 """With more waiting calls than this, the port is congested. Fewer wait only for the next iteration or two."""
+CONGESTION_LOAD: Final = 1_024
+"""It is also congested with a larger load, because large calls overload the node before they must wait for the port."""
+MIN_FREE_MEMORY_FRACTION: Final = 0.25
+"""The port is short of memory if less than this fraction of the waiting bytes is free."""
 CALL_OVERHEAD_BYTES: Final = 200
 """What a waiting call is charged in addition to its message."""
 MAX_EXEMPT_MESSAGE_BYTES: Final = 4_096
@@ -233,6 +237,10 @@ class CallQueue:
         self._max_waiting_count = self.waiting_count + free_count
         self._max_waiting_bytes = self.waiting_bytes + free_bytes
 
+        # A burst may fit only into the port and the node together.
+        if free_bytes < MIN_FREE_MEMORY_FRACTION * self.waiting_bytes and not self._patience.evidence_by_class:
+            self.window.reset_unless_node_is_full(monotonic())
+
     def withdraw(self, call: WaitingCall) -> None:
         """Remove a call that its client has cancelled. It is not here if an exception has interrupted `submit`."""
         if call.key in self._calls_by_connection.get(call.connection, ()):
@@ -410,7 +418,8 @@ class CallQueue:
             patience.record_success(exchange, now)
 
         was_timed = self.window.leave(slot, has_succeeded, now)
-        may_adapt = self.waiting_count or patience.evidence_by_class or self.window.limit < math.inf
+        has_load = self.waiting_count or self.window.load > CONGESTION_LOAD
+        may_adapt = has_load or patience.evidence_by_class or self.window.limit < math.inf
         if was_timed and may_adapt and (has_succeeded or is_lost):
             self._adapt_window(slot, now, has_succeeded=has_succeeded)
 
@@ -428,7 +437,8 @@ class CallQueue:
             self.window.reset()
 
     def _is_congested(self, patience_s: float) -> bool:
-        return self.waiting_count > CONGESTION_COUNT or patience_s < math.inf
+        load = self.window.load + self.waiting_bytes // BYTES_PER_LOAD_UNIT
+        return self.waiting_count > CONGESTION_COUNT or load > CONGESTION_LOAD or patience_s < math.inf
 
     def record_later_wait(self) -> None:
         """Record that a started call waits in the backlog or the reply queue."""

@@ -5,8 +5,8 @@ completes within a *target latency*. One call at a time measures that amount by 
 
     load when it started × target latency / its latency
 
-Invariant: the window has no limit unless the port is *congested*, which means that many calls are waiting or that calls
-were lost. It then shrinks to what the node accepts, and further only if a call is late because of the calls before it:
+Invariant: the window has no limit unless the port is *congested*, which means that it has many calls or bytes, or that
+calls were lost. It then shrinks to what the node accepts, and further only if the calls before a call make it late:
 
 - While this process has CPU time to spare, a late call is waiting for a disk, a link or an election. The node's own
   window handles those (`proposal_window.py`), so this one stays open.
@@ -88,6 +88,11 @@ class CallWindow:
         """Forget what has made the window shrink."""
         self.limit = math.inf
         self._late_latency_s = math.inf
+
+    def reset_unless_node_is_full(self, now: float) -> None:
+        """Let the node take as many calls as it can hold, however late they will be."""
+        if now >= self._node_full_until:
+            self.reset()
 
     def get_load(self, connection: object) -> int:
         """The load of a connection's calls."""
