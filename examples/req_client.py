@@ -104,7 +104,9 @@ CHECK_INTERVAL_MS = 1_000
 UNREACHABLE_MS = 3_000
 """TCP gives up a connection whose host has not acknowledged anything for this long. A new one gets as long."""
 MAX_SHORT_ATTEMPT_MS = 5_000
-"""An attempt up to this timeout leaves an unreachable host soon enough without a check of the host."""
+"""An attempt up to this timeout leaves an unreachable host soon enough. A longer one may start with a *probe*."""
+PROBE_MS = 1_000
+"""If a probe is silent for this long, the client checks the host for the rest of UNREACHABLE_MS."""
 MAX_SOCKETS = 4_096
 """ZeroMQ's default of 1,023 is too low for a process with hundreds of clients."""
 
@@ -113,6 +115,8 @@ _EMPTY_RANGE = ["", None, None, None, False, False, False, "", ""]
 """The arguments of a `range` from "" up to "", which every user may read."""
 _SMALL_READ = msgpack.packb([PROTOCOL_VERSION, "range", 0, ATTEMPT_MS, "linearizable", *[None] * 4, *_EMPTY_RANGE])
 """It has the request ID 0 and no session. A partitioned node fails it."""
+_PROBE = msgpack.packb([PROTOCOL_VERSION, "leadership_poll", 0, PROBE_MS, *[None] * 5, 0, 0, 0])
+"""A node responds to it at once, even without a leader. An error counts too."""
 
 
 class Rejected(Exception):
@@ -453,8 +457,10 @@ class _Nodes:
         """Send a request to the current node, and return its response or the reason why there is none."""
         endpoint = self.endpoints[0]
         try:
-            connection = self._take_connection(endpoint, timeout_ms)
+            connection = self._take_connection(endpoint)
             response = connection.exchange(request_id, request, timeout_ms)
+        except _StaleConnection:
+            return self.attempt(request_id, request, timeout_ms)
         except _NoResponse as failure:
             return _Response(failure.status, [f"no response from {endpoint}; check the endpoints and the access key"])
 
@@ -473,32 +479,21 @@ class _Nodes:
         for connection in list(self._all_connections):
             connection.close()
 
-    def _take_connection(self, endpoint: str, timeout_ms: int) -> _Connection:
-        """Return the idle connection to an endpoint, or else a new one, for an attempt with this timeout."""
-        self._raise_if_closed()
-        is_long = timeout_ms > MAX_SHORT_ATTEMPT_MS
-        connection = self._idle_connections.pop(endpoint, None)
-        if connection is not None:
-            # Only a response proves that the connection from the constructor was ever established.
-            is_doubtful = is_long and not connection.has_responded
-            if not is_doubtful and not connection.is_given_up():
-                return connection
-            # Nothing was sent, so this costs no attempt.
-            connection.close()
-        return self._connect(endpoint, should_check_host=is_long)
-
-    def _raise_if_closed(self) -> None:
+    def _take_connection(self, endpoint: str) -> _Connection:
+        """Return the idle connection to an endpoint, or else a new one."""
         if self._is_closed:
             raise zmq.ZMQError(zmq.ENOTSOCK, "the client is closed")
+        connection = self._idle_connections.pop(endpoint, None)
+        if connection is None:
+            return self._connect(endpoint)
+        if connection.is_given_up():
+            # The node has probably restarted. Nothing was sent, so this costs no attempt.
+            connection.close()
+            return self._connect(endpoint)
+        return connection
 
-    def _connect(self, endpoint: str, should_check_host: bool = False) -> _Connection:
-        address = _resolve(endpoint)
-        # The check cannot use the source of an endpoint, which may be the only one that reaches the host.
-        if should_check_host and not address.source:
-            _check_host(address)
-            self._raise_if_closed()  # a signal handler may have closed the client during the check
-
-        connection = _Connection(address, self.curve)
+    def _connect(self, endpoint: str) -> _Connection:
+        connection = _Connection(_resolve(endpoint), self.curve)
         self._all_connections.add(connection)
         self.is_current_node_old = False
         return connection
@@ -523,7 +518,9 @@ class _Connection:
         socket.immediate = self._needs_handshake
         socket.connect(address.url)
 
-        self.has_responded = False
+        self._address = address
+        self._created_at = time.monotonic()
+        self._has_responded = False
         self._socket = socket
         self._poller = zmq.Poller()
         self._poller.register(socket, zmq.POLLIN)
@@ -536,14 +533,19 @@ class _Connection:
         return not int(self._socket.get(zmq.EVENTS)) & _POLLOUT
 
     def exchange(self, request_id: int, request: bytes, timeout_ms: int) -> _Response:
-        """Send a request and receive its response. Raises _NoResponse. Any error closes the connection."""
+        """Send a request and receive its response.
+
+        Raises _NoResponse or _StaleConnection. Any error closes the connection.
+        """
         try:
             if self._needs_handshake:
                 self._socket.poll(min(timeout_ms, UNREACHABLE_MS), zmq.POLLOUT)
+            elif timeout_ms > MAX_SHORT_ATTEMPT_MS and not self._has_responded:
+                self._probe(timeout_ms)
             # A blocking send would never return if ZeroMQ has just given up the connection.
             self._socket.send(request, zmq.DONTWAIT)
             self._await_response(timeout_ms)
-            self.has_responded = True
+            self._has_responded = True
             return _parse_response(self._socket.recv(zmq.DONTWAIT), request_id)
         except zmq.Again:
             self.close()
@@ -554,8 +556,36 @@ class _Connection:
             self.close()
             raise
 
+    def _probe(self, timeout_ms: int) -> None:
+        """Return once the node has responded. Raises _NoResponse or _StaleConnection.
+
+        The long request itself would not show whether the connection is established, because it may wait at the node.
+        """
+        self._socket.send(_PROBE, zmq.DONTWAIT)
+        if not self._poll_response(PROBE_MS):
+            self._check_host()
+            self._await_response(timeout_ms - PROBE_MS)
+        self._socket.recv(zmq.DONTWAIT)
+
+    def _check_host(self) -> None:
+        """Raises _NoResponse or _StaleConnection, unless a silent probe is worth waiting for."""
+        # Only the connection from the constructor of a client can be this old.
+        is_old = time.monotonic() - self._created_at > UNREACHABLE_MS / 1_000
+        is_reachable = _is_host_reachable(self._address, UNREACHABLE_MS - PROBE_MS)
+        if self._poller.poll(0):
+            return  # the response has arrived during the check
+        if not is_reachable:
+            raise _NoResponse(DISCONNECTED)
+        if is_old:
+            raise _StaleConnection
+
     def _await_response(self, timeout_ms: int) -> None:
         """Return once a response has arrived. Raises _NoResponse."""
+        if not self._poll_response(timeout_ms):
+            raise _NoResponse(SILENT)
+
+    def _poll_response(self, timeout_ms: int) -> bool:
+        """Return whether a response has arrived in time. Raises _NoResponse if the connection fails."""
         remaining_ms = timeout_ms
         step_ms = FIRST_CHECK_MS
         while not self._poller.poll(step_ms):
@@ -563,8 +593,13 @@ class _Connection:
                 raise _NoResponse(DISCONNECTED)
             remaining_ms -= step_ms
             if remaining_ms <= 0:
-                raise _NoResponse(SILENT)
+                return False
             step_ms = min(remaining_ms, CHECK_INTERVAL_MS)
+        return True
+
+
+class _StaleConnection(Exception):
+    """The host accepts connections, but may have been unreachable when this one started. ZeroMQ does not try again."""
 
 
 class _NoResponse(Exception):
@@ -617,8 +652,8 @@ def _look_up(host: str, family: int) -> str:
     return numeric_host
 
 
-def _check_host(address: _Address) -> None:
-    """Raises _NoResponse unless the host accepts a TCP connection within UNREACHABLE_MS.
+def _is_host_reachable(address: _Address, timeout_ms: int) -> bool:
+    """Whether the host accepts a plain TCP connection in time.
 
     ZeroMQ has a connect timeout too, but the socket stays writable after it. A timeout for the whole handshake would
     also leave a node that is only busy with other handshakes. The kernel of such a node still accepts connections.
@@ -627,14 +662,12 @@ def _check_host(address: _Address) -> None:
         (family, *_, socket_address), *_ = getaddrinfo(address.host, address.port)
         connection = tcp_socket(family)
     except OSError:  # this machine may lack IPv6
-        raise _NoResponse(DISCONNECTED) from None
+        return False
 
     with connection:
-        connection.settimeout(UNREACHABLE_MS / 1_000)
+        connection.settimeout(timeout_ms / 1_000)
         # The TimeoutError of `connect` could not be told from that of a signal handler, which must end the call.
-        error_number = connection.connect_ex(socket_address)
-    if error_number:
-        raise _NoResponse(DISCONNECTED)
+        return connection.connect_ex(socket_address) == 0
 
 
 def _parse_response(frame: bytes, request_id: int) -> _Response:

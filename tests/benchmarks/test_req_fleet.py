@@ -37,6 +37,8 @@ SCRIPTS = {
         (0, (EVENT,), 3, False, 10),
         (12, ""),
         (0, (), 4, False, 10),
+        SILENCE,
+        (0, (), 5, False, 10),
         (7, ""),
         (7, ""),
         SILENCE,
@@ -49,10 +51,11 @@ SMALL_READ_PREFIX = ""
 
 
 def record_requests(client, directory):
-    """Return, by script, each request without its random client ID, and the number of its connection."""
+    """Return, by script, each request without its random client ID, and its connection's number and probes."""
     keys = ClusterKeys(directory / f"{client}.key")
     keys.write_admin(key_path := directory / f"{client}-admin.key")
     requests, connections = defaultdict(list), defaultdict(dict)
+    probes = defaultdict(list)
     with zmq.Context() as context, context.socket(zmq.ROUTER) as node:
         node.linger, node.rcvtimeo, node.curve_server = 0, 60_000, True
         node.curve_secretkey = credentials.derive_secret(keys.cluster.secret, credentials.CLIENT_PORT_LABEL)
@@ -63,12 +66,17 @@ def record_requests(client, directory):
             while any(len(requests[name]) < len(script) for name, script in SCRIPTS.items()):
                 identity, *delimiter, body = node.recv_multipart()
                 request = codec.unpack(body)
+                if request[OP] == "leadership_poll":
+                    probes[identity].append(request)
+                    node.send_multipart([identity, *delimiter, codec.pack((1, 0, 0, 77, 1, 1, 0, 1, 1, "leader"))])
+                    continue
                 name = request[CLIENT_ID + 3] if request[OP] in ("range", "watch_poll") else "lease"
                 if name == SMALL_READ_PREFIX:
                     continue
                 if (position := len(requests[name])) < len(SCRIPTS[name]):
                     number = connections[name].setdefault(identity, len(connections[name]))
-                    requests[name].append((number, delimiter, request[:CLIENT_ID], request[CLIENT_ID + 1 :]))
+                    fields = request[:CLIENT_ID], request[CLIENT_ID + 1 :]
+                    requests[name].append((number, probes.pop(identity, []), delimiter, *fields))
                     if (step := SCRIPTS[name][position]) is not SILENCE:
                         response = (1, request[REQUEST_ID], step[0], 77, 1, 1, position, *step[1:])
                         node.send_multipart([identity, *delimiter, codec.pack(response)])
@@ -80,4 +88,6 @@ def record_requests(client, directory):
 @pytest.mark.timeout(600)  # The first run builds the load program.
 @pytest.mark.needs_tools("cc", "go")
 def test_light_broker_sends_the_requests_of_the_example(tmp_path):
-    assert record_requests(command.LIGHT_REQ, tmp_path) == record_requests(command.REQ, tmp_path)
+    requests = record_requests(command.REQ, tmp_path)
+    assert record_requests(command.LIGHT_REQ, tmp_path) == requests
+    assert any(probes for _, probes, *_ in requests["/fleet/shared/"])

@@ -25,10 +25,10 @@ class TimedClient(Client):
 
     def __init__(self, monkeypatch, respond):
         monkeypatch.setattr(req_client, "time", SimpleNamespace(monotonic=lambda: self.now_s, sleep=self.sleep))
+        self.now_s = 0
         super().__init__(["a:1", "b:1", "c:1"])
         self._nodes.attempt = self._attempt
         self._respond = respond
-        self.now_s = 0
         self.requests = []
 
     def sleep(self, duration_s):

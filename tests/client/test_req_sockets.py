@@ -116,27 +116,73 @@ def test_long_wait_leaves_a_host_that_drops_packets(node, source):
 
 
 @pytest.mark.slow
-def test_long_wait_stays_at_a_node_whose_handshake_is_late(node, monkeypatch):
-    monkeypatch.setattr(req_client, "UNREACHABLE_MS", 500)
+def test_long_wait_stays_on_a_connection_whose_handshake_is_late(node, monkeypatch):
+    monkeypatch.setattr(req_client, "PROBE_MS", 100)
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
         closing(Client([f"127.0.0.1:{listener.getsockname()[1]}", node.endpoint])) as client,
         ThreadPoolExecutor(1) as pool,
     ):
+        (first_connection,) = client._nodes._all_connections
         get = pool.submit(client.call, "get", "/a", wait_ms=60_000)
-        with closing(listener), pytest.raises(TimeoutError):
-            get.result(2.5)
+        with closing(listener):
+            with pytest.raises(TimeoutError):
+                get.result(req_client.UNREACHABLE_MS / 1_000 + 0.5)
+            assert not first_connection._socket.closed
         assert get.result(TIMEOUT_S) == [None]
 
 
-def test_host_is_checked_only_before_a_long_attempt_on_a_new_connection(node, patient_attempts, monkeypatch):
-    checked_addresses = []
-    monkeypatch.setattr(req_client, "_check_host", checked_addresses.append)
-    for waits_ms, check_count in (((0, 600_000), 0), ((600_000, 600_000), 1)):
+def test_healthy_node_gets_one_connection_and_at_most_one_probe(node, patient_attempts, monkeypatch):
+    monkeypatch.setattr(req_client, "PROBE_MS", 600_000)
+    monkeypatch.delattr(req_client, "_is_host_reachable")
+    for first_wait_ms, probes in ((0, []), (600_000, ["leadership_poll"])):
+        node.requests.clear()
         with closing(Client([node.endpoint])) as client:
-            for wait_ms in waits_ms:
-                client.call("get", "/a", wait_ms=wait_ms)
-        assert len(checked_addresses) == check_count
+            (first_connection,) = client._nodes._all_connections
+            for wait_ms in (first_wait_ms, 600_000):
+                assert client.call("get", "/a", wait_ms=wait_ms) == [None]
+            assert client._nodes._idle_connections == {node.endpoint: first_connection}
+        assert [request[wire.OP] for request in node.requests] == [*probes, "get", "get"]
+
+
+@pytest.mark.parametrize("is_reachable", [True, False])
+def test_rejected_probe_that_arrives_during_the_check_counts(node, monkeypatch, is_reachable):
+    def respond_during_the_check(*_):
+        *envelope, _probe = server.recv_multipart()
+        server.send_multipart([*envelope, codec.pack((1, 0, errors.NoLeader.code, 1, 1, 1, 1, "starting"))])
+        assert connection._poller.poll(1_000 * TIMEOUT_S)
+        has_checked.set()
+        return is_reachable
+
+    has_checked = threading.Event()
+    monkeypatch.setattr(req_client, "PROBE_MS", 1)
+    monkeypatch.setattr(req_client, "_is_host_reachable", respond_during_the_check)
+    with zmq.Context() as context, context.socket(zmq.ROUTER) as server, ThreadPoolExecutor(1) as pool:
+        server.linger = 0
+        server.rcvtimeo = round(1_000 * TIMEOUT_S)
+        with closing(Client([f"127.0.0.1:{server.bind_to_random_port('tcp://127.0.0.1')}", node.endpoint])) as client:
+            (connection,) = client._nodes._all_connections
+            get = pool.submit(client.call, "get", "/a", wait_ms=60_000)
+            assert has_checked.wait(TIMEOUT_S)
+            *envelope, request = server.recv_multipart()
+            response_id = codec.unpack(request)[wire.REQUEST_ID]
+            server.send_multipart([*envelope, codec.pack((1, response_id, 0, 1, 1, 1, 1, "first node"))])
+            assert get.result(TIMEOUT_S) == ["first node"]
+
+
+@pytest.mark.slow
+def test_long_wait_replaces_an_old_connection_that_was_never_established(node, other_node):
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        closing(Client([f"127.0.0.1:{listener.getsockname()[1]}", other_node.endpoint])) as client,
+    ):
+        # The endpoint has a node now, but the first connection leads nowhere.
+        (connection,) = client._nodes._all_connections
+        connection._created_at -= 60
+        client._nodes.endpoints[0] = node.endpoint
+        client._nodes._idle_connections = {node.endpoint: connection}
+        assert client.call("get", "/a", wait_ms=600_000) == [None]
+    assert (len(node.requests_for("get")), other_node.requests) == (1, [])
 
 
 def test_endpoint_without_a_port_is_named():

@@ -24,6 +24,7 @@ const (
 	searchMs          = 14_000
 	maxSlowAttemptMs  = 10_000
 	maxShortAttemptMs = 5_000
+	probeMs           = 1_000
 	transferMs        = 300_000
 	firstCheckMs      = 50
 	checkIntervalMs   = 1_000
@@ -182,46 +183,67 @@ func encode(fields []any) []byte {
 	return body.Bytes()
 }
 
-// takeSocket returns nil if the attempt is long, and the host accepts no connection.
-func (c *client) takeSocket(endpoint string, timeoutMs int64) *socket {
-	isLong := timeoutMs > maxShortAttemptMs
+func (c *client) takeSocket(endpoint string) *socket {
 	if s := c.idleSockets[endpoint]; s != nil {
 		delete(c.idleSockets, endpoint)
-		if isDoubtful := isLong && !s.hasResponded; !isDoubtful && !s.hasEnded() {
+		if !s.hasEnded() {
 			return s
 		}
 		s.close()
-	}
-	if isLong && !isHostReachable(c.source, endpoint) {
-		return nil
 	}
 	c.isNodeOld = false
 	return connect(c.source, endpoint)
 }
 
-// attempt notices the end of a connection only at a check, as the example does.
-func (c *client) attempt(request []any, remainingMs int64) (int64, []any) {
-	s := c.takeSocket(c.endpoints[0], remainingMs)
-	if s == nil {
-		return disconnected, nil
+func (c *client) attempt(request []any, timeoutMs int64) (int64, []any) {
+	s := c.takeSocket(c.endpoints[0])
+	if timeoutMs > maxShortAttemptMs && !s.hasResponded {
+		if status := c.probe(s, timeoutMs); status != 0 {
+			s.close()
+			return status, nil
+		}
 	}
-	s.requests <- encode(request)
 
+	s.requests <- encode(request)
+	status, response := awaitResponse(s, timeoutMs)
+	if status != 0 {
+		s.close()
+		return status, nil
+	}
+	s.hasResponded = true
+	c.idleSockets[c.endpoints[0]] = s
+	return c.decode(response)
+}
+
+// probe returns 0 once the node has responded. No connection is stale, because a broker's first calls are short.
+func (c *client) probe(s *socket, timeoutMs int64) int64 {
+	s.requests <- encode([]any{1, "leadership_poll", 0, probeMs, nil, nil, nil, nil, nil, 0, 0, 0})
+	status, _ := awaitResponse(s, probeMs)
+	if status != silent {
+		return status
+	}
+	isReachable := isHostReachable(c.source, c.endpoints[0], silence-milliseconds(probeMs))
+	if !isReachable && len(s.responses) == 0 {
+		return disconnected
+	}
+	status, _ = awaitResponse(s, timeoutMs-probeMs)
+	return status
+}
+
+// awaitResponse returns 0, disconnected or silent.
+// It notices the end of a connection only at a check, as the example does.
+func awaitResponse(s *socket, remainingMs int64) (int64, []byte) {
 	for stepMs := int64(firstCheckMs); remainingMs > 0; stepMs = min(remainingMs, checkIntervalMs) {
 		select {
 		case response := <-s.responses:
-			s.hasResponded = true
-			c.idleSockets[c.endpoints[0]] = s
-			return c.decode(response)
+			return 0, response
 		case <-time.After(milliseconds(stepMs)):
 		}
 		if s.hasEnded() {
-			s.close()
 			return disconnected, nil
 		}
 		remainingMs -= stepMs
 	}
-	s.close()
 	return silent, nil
 }
 

@@ -81,9 +81,9 @@ func connect(source net.IP, address string) *socket {
 }
 
 // isHostReachable opens a TCP connection, and closes it again.
-func isHostReachable(source net.IP, address string) bool {
+func isHostReachable(source net.IP, address string, limit time.Duration) bool {
 	counts.dials.Add(1)
-	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: source}, Control: setOptions, Timeout: silence}
+	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: source}, Control: setOptions, Timeout: limit}
 	connection, err := dialer.Dial("tcp", address)
 	if err != nil {
 		return false
