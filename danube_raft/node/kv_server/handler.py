@@ -346,8 +346,7 @@ class KvServer(Handler):
         usage_collector = replica.replies.usage
         for raw_request, size in requests:
             try:
-                if needs_authentication:
-                    self.access.authenticate(key)
+                user_name = self.access.authenticate(key).user if needs_authentication else ""
                 fields = check(raw_request) if size < MIN_LARGE_TXN_BYTES else self._check_large(raw_request)
                 if fields[OP] not in self._request_handlers:
                     raise ProtocolVersion(f"{fields[OP]} is not a client operation")
@@ -386,6 +385,7 @@ class KvServer(Handler):
                         None,  # logged_sender
                         False,  # is_exempt
                         0,  # first_chunk_time_ms
+                        user_name,
                     ),
                 )
                 self._serve(request, now)

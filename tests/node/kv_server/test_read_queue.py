@@ -137,7 +137,7 @@ def test_users_get_equal_shares_and_divide_them_among_connections():
     read_queue = node.kv._read_queue
     senders = [("many", number) for number in range(10) for _ in range(50)] + [("one", 10)] * 50 + [("many", 11)]
     for key, number in senders:
-        request = ClientRequest((1, "get", *[None] * 7), (b"%d" % number, b""), 10, node.now, key)
+        request = ClientRequest((1, "get", *[None] * 7), (b"%d" % number, b""), 10, node.now, key, user_name=key)
         read_queue.add(request, lambda request, _: served.append(int(request.envelope[0])))
     node.settle()
     assert served[:40].count(10) == 20

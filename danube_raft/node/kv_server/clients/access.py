@@ -19,6 +19,7 @@ returns NoLeader in place of an authentication or permission error, so that the 
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unauthenticated
@@ -203,6 +204,11 @@ class Access(Service):
         if key_owner := self._replica.machine.users.by_key.get(key):
             return key_owner
         return MEMBER_CREDENTIAL if self._is_member(key) else None
+
+    @staticmethod
+    def find_user(request: ClientRequest) -> Hashable:
+        """Return the identity that takes turns and holds shares (`ClientRequest.user`)."""
+        return request.user
 
     def _is_member(self, key: str) -> bool:
         configuration = self._replica.machine.configuration

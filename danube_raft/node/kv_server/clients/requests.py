@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -27,7 +27,7 @@ from danube_raft.node.sender import Sender
 from danube_raft.wire import codec
 from danube_raft.wire.client import CLIENT_ID, REPLY_RESULT, STATUS_OK, VERSION, Request, parse_operation
 from danube_raft.wire.codec import WireArray
-from danube_raft.wire.commands import NO_SENDER
+from danube_raft.wire.commands import ANONYMOUS, NO_SENDER
 from danube_raft.wire.declarations import OperationT
 
 
@@ -58,12 +58,23 @@ class ClientRequest(NamedTuple):
     """Whether it counts towards no `QueueLimit`, because another limit bounds it (`long_polls.py`)."""
     first_chunk_time_ms: int = 0
     """The time of the first revision of a delete that spans several, for its log line."""
+    user_name: str = ""
+    """The owner of `key` when the request arrived. Empty for admins, members and anonymous clients."""
 
     def parse(self, operation_type: type[OperationT]) -> OperationT:
         """Return the named arguments of a request whose operation is known."""
         operation = parse_operation(self.fields)
         assert isinstance(operation, operation_type)
         return operation
+
+    @property
+    def user(self) -> Hashable:
+        """The identity that takes turns and holds shares. It never changes while the request is pending.
+
+        All access keys, tokens and certificates of a user have one identity, and so do the cluster's admins and
+        members. Without authentication, each connection counts as a user.
+        """
+        return self.client_connection if self.key in ("", ANONYMOUS) else self.user_name
 
     @property
     def owner(self) -> str | bytes:

@@ -43,7 +43,6 @@ from danube_raft.node.kv_server.data.watch_heartbeats import WatchHeartbeats
 from danube_raft.node.kv_server.service import Replica, Service, Stage
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, MIN_REVISION, MIN_REVISION_NUMBER, OP, STALE
 from danube_raft.wire.codec import WireArray
-from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.key_operations import GetOp
 from danube_raft.wire.lease_operations import LeaseConfirmOp
 from danube_raft.wire.limits import MAX_READ_RECORDS
@@ -157,7 +156,7 @@ class ReadQueue(Service):
         """Queue a request without checking the queue limit. It is served in this iteration if the budget allows."""
         self.closed_connections.discard(request.envelope[0])
         connection = request.client_connection
-        user = connection if request.key in ("", ANONYMOUS) else request.key
+        user = request.user
         if user not in self._requests_by_user:
             self._requests_by_user[user] = FairQueue()
         first_cost = 0.0 if request.fields[OP] in _SINGLE_KEY_OPERATIONS else self._scan_cost
