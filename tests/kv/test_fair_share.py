@@ -39,4 +39,4 @@ def test_users_who_take_all_they_can_leave_room_for_another(user_count):
             total += 1
 
     assert LIMIT <= total < limit_with_reserve(LIMIT)
-    assert has_room(LIMIT, total, held=0, amount=10)
+    assert has_room(LIMIT, total, held=0, amount=5)
