@@ -501,3 +501,8 @@ class History:
         """Count the live keys in [start, end) without iterating over them."""
         end_position = len(self._live_keys) if end is None else self._live_keys.bisect_left(end)
         return max(0, int(end_position - self._live_keys.bisect_left(start)))
+
+    def count_deleted(self, start: AnyKey, end: AnyKey | None) -> int:
+        """Like `count`, for the deleted keys that `retained_keys` includes."""
+        end_position = len(self._deleted_keys) if end is None else self._deleted_keys.bisect_left(end)
+        return max(0, int(end_position - self._deleted_keys.bisect_left(start)))

@@ -128,6 +128,12 @@ class LockIndex:
             return self._read_queue(history, QueueId(prefix, is_native=False), key_count)
         return None
 
+    def has_long_queue(self, history: History, span: Span) -> bool:
+        """Whether `find_long_queue` would find the span's keys already sorted."""
+        prefix, _ = span
+        is_indexed = QueueId(prefix, is_native=False) in self._queues
+        return is_indexed and span == prefix_range(prefix) and history.count(*span) <= MAX_KEYS_PER_QUEUE
+
     def _read_queue(self, history: History, queue_id: QueueId, key_count: int) -> LockQueue:
         self.follow(history)
         queue = self._queues.get(queue_id)

@@ -31,7 +31,7 @@ from danube_raft.kv.spans import Span, contains, intersect, prefix_span
 from danube_raft.wire import features
 from danube_raft.wire import key_operations as key_ops
 from danube_raft.wire.arguments import COUNTERS_PREFIX
-from danube_raft.wire.byte_key import AnyKey, next_key, prefix_range
+from danube_raft.wire.byte_key import AnyKey, prefix_range
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import Handlers, RemovedResult
 from danube_raft.wire.limits import (
@@ -59,9 +59,7 @@ from danube_raft.wire.records import (
 from danube_raft.wire.transactions import (
     EMPTY,
     EXISTS,
-    LONG_CONDITION_LENGTH,
     RELATIONS,
-    SINGLE_KEY_STEPS,
     STEP_NAME,
     Branch,
     DeleteRangeResult,
@@ -76,14 +74,11 @@ from danube_raft.wire.transactions import (
     WireCondition,
     parse_condition,
     parse_step,
-    walk_steps,
 )
 
-_MAX_CHEAP_TXN_STEPS = 128
-"""Up to this many steps, the cost of the steps themselves is not worth estimating."""
 _CHANGES_PER_READ_COST_UNIT = 16
 """At feature levels 3 and 4, each range read or delete counts this many earlier changes as one visited record."""
-_READ_COST_PER_DELETED_SPAN = 4
+READ_COST_PER_DELETED_SPAN = 4
 """The cost, in visited records, of counting the keys in one span that an earlier step has deleted."""
 _SORT_BATCH_RECORDS = 100
 """A sorted range with a limit drops the records beyond the limit after it has collected at least this many more."""
@@ -96,50 +91,10 @@ def read_limits(feature_level: int) -> tuple[int, int]:
     return MAX_READ_RECORDS, MAX_READ_BYTES
 
 
-def estimate_visited_records(history: History, txn: TxnOp) -> int | None:
-    """Estimate how many records a transaction's ranges would visit now. Returns None if it uses only single keys."""
-    conditions = list(txn.compare)
-    record_estimates = []
-    step_count = len(txn.then) + len(txn.else_)
-
-    if any(step[STEP_NAME] not in SINGLE_KEY_STEPS for step in txn.then + txn.else_):
-        step_count = 0
-        deleted_span_count = 0
-        for step in walk_steps(txn.then, txn.else_):
-            step_count += 1
-            if isinstance(step, TxnOp):
-                conditions += step.compare
-            elif isinstance(step, RangeStep):
-                if step.start is None or step.end != next_key(step.start):
-                    # A total has to count the keys in each span that an earlier step has deleted.
-                    counting_cost = _READ_COST_PER_DELETED_SPAN * deleted_span_count if step.total else 0
-                    record_estimates.append(_estimate_range_read_cost(history, step) + counting_cost)
-            elif isinstance(step, (DeleteRangeStep, key_ops.DeletePrefixOp)):
-                if deleted_span_count:
-                    record_estimates.append(_READ_COST_PER_DELETED_SPAN)
-                deleted_span_count += 1
-                if isinstance(step, DeleteRangeStep) and step.prev:
-                    record_estimates.append(history.count(step.start, step.end))
-
-    for wire_condition in conditions:
-        if len(wire_condition) == LONG_CONDITION_LENGTH:
-            condition = parse_condition(wire_condition)
-            if condition.end is not None:
-                record_estimates.append(history.count(condition.key, condition.end or None))
-
-    if step_count > _MAX_CHEAP_TXN_STEPS:
-        record_estimates.append(step_count)
-    return min(sum(record_estimates), MAX_READ_RECORDS) if record_estimates else None
-
-
-def _estimate_range_read_cost(history: History, step: RangeStep) -> int:
-    count = history.count(*prefix_span(step.prefix, step.start, step.end))
-    if step.revision is not None:
-        return count + len(history.events) - history.event_position(step.revision)
-    has_filter = step.min_mod_revision or step.max_mod_revision or step.min_create_revision or step.max_create_revision
-    if step.limit is not None and step.order == "key" and not has_filter:
-        return min(count, step.limit + 1)
-    return count
+def reads_end_of_queue(step: RangeStep) -> bool:
+    """Whether a range asks for the oldest or newest key, as etcd's lock recipes do."""
+    has_other_filter = step.min_mod_revision or step.max_mod_revision or step.min_create_revision
+    return (step.order, step.limit, step.revision) == ("create_revision", 1, None) and not has_other_filter
 
 
 def allocate_id_block(counter: Record | None, count: int, new_counter_value: int) -> tuple[int, bytes]:
@@ -386,8 +341,8 @@ class TxnDraft:
             return 0
         deleted_subspans = intersect(self._find_deleted_spans_near(span), span)
         if self._feature_level >= features.LARGE_TRANSACTIONS:
-            search_cost = 0 if self._has_large_limits else len(self._deleted_spans) // _READ_COST_PER_DELETED_SPAN
-            self._consume_read_budget(0, _READ_COST_PER_DELETED_SPAN * len(deleted_subspans) + search_cost)
+            search_cost = 0 if self._has_large_limits else len(self._deleted_spans) // READ_COST_PER_DELETED_SPAN
+            self._consume_read_budget(0, READ_COST_PER_DELETED_SPAN * len(deleted_subspans) + search_cost)
         count = sum([self._reserved_keys.count_unreserved(self._history, *subspan) for subspan in deleted_subspans])
         return count + self._deleted_keys.count(span)
 
@@ -493,10 +448,8 @@ class TxnDraft:
         count towards the read limit, because a replica of another release may scan them and must get the same result.
         Otherwise they count only if this step had to index them.
         """
-        reads_end_of_unchanged_queue = (
-            (step.order, step.limit, step.revision) == ("create_revision", 1, None)
-            and not (step.min_mod_revision or step.max_mod_revision or step.min_create_revision)
-            and not (self._deleted_spans or self._deleted_keys.count(span))
+        reads_end_of_unchanged_queue = reads_end_of_queue(step) and not (
+            self._deleted_spans or self._deleted_keys.count(span)
         )
         if reads_end_of_unchanged_queue and self._lock_index is not None:
             sorted_before = self._lock_index.sorted_key_count

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from danube_raft import errors
-from danube_raft.kv import limits, transaction
+from danube_raft.kv import limits, transaction, work
 from danube_raft.kv.recovery_jump import RecoveryJump
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
@@ -98,9 +98,7 @@ def test_key_counting_in_deleted_ranges_is_charged_to_txn_read_limit():
     deletes = [("delete_range", f"/{number}/", f"/{number}0") for number in range(100, 200)]
     count = "range", "", 1, True, None, None, None, "key", False, 0, None, 0, None, True
     steps = (*deletes, *[("txn", (), (count,) * 100)] * 20)
-    assert (
-        transaction.estimate_visited_records(Driver().machine.history, TxnOp((), steps)) == transaction.MAX_READ_RECORDS
-    )
+    assert work.estimate_visited_records(Driver().machine.history, TxnOp((), steps)) == transaction.MAX_READ_RECORDS
     with pytest.raises(errors.RequestTooLarge):
         Driver().execute("txn", (), steps)
 
@@ -109,14 +107,13 @@ def test_txn_cost_estimate_counts_only_records_in_key_ranges():
     history = store_with_keys(300).machine.history
     one_key = "range", "", None, False, "/k/1", "/k/1\0"
     assert (
-        transaction.estimate_visited_records(history, TxnOp((("version", "/k/1", 0),), (one_key, ("delete", "/k/"))))
-        is None
+        work.estimate_visited_records(history, TxnOp((("version", "/k/1", 0),), (one_key, ("delete", "/k/")))) is None
     )
-    assert transaction.estimate_visited_records(history, TxnOp((), (("range", "/k/", 1),))) == 2
+    assert work.estimate_visited_records(history, TxnOp((), (("range", "/k/", 1),))) == 2
     inner = "txn", (("version", "=", "/k/", "", 1),), (("delete_range", "/k/", "/k/001", True),)
-    assert transaction.estimate_visited_records(history, TxnOp((), (("range", "/k/"),), (inner,))) == 700
+    assert work.estimate_visited_records(history, TxnOp((), (("range", "/k/"),), (inner,))) == 700
     puts = tuple(("put", f"/{number}", b"") for number in range(1_000))
-    assert transaction.estimate_visited_records(history, TxnOp((), puts)) == len(puts)
+    assert work.estimate_visited_records(history, TxnOp((), puts)) == len(puts)
 
 
 def test_read_txn_is_level_independent_and_rejects_writes():

@@ -15,7 +15,7 @@ from typing import Any
 from danube_raft.errors import RaftStateLost, Uncertain
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import Result, error_message, tuple_fields_size_bytes
-from danube_raft.kv.transaction import estimate_visited_records
+from danube_raft.kv.work import estimate_visited_records
 from danube_raft.node.condition import LOST_FILE
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.requests import ClientRequest
