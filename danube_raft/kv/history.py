@@ -441,6 +441,15 @@ class History:
             return record
         return self._record_before(key, revision + 1)
 
+    def records_at(
+        self, start: AnyKey, end: AnyKey | None, revision: int, reverse: bool = False
+    ) -> Iterator[Record | None]:
+        """Yield `record_at` for each of `retained_keys`, without a call for a key that has not changed since."""
+        for key in self.retained_keys(start, end, reverse):
+            record = self.records.get(key)
+            is_unchanged = record is not None and record[MOD_REVISION] <= revision
+            yield record if is_unchanged else self._record_before(key, revision + 1)
+
     def previous_version(self, event: Record) -> Record | None:
         """Return the version that `event` replaced, or None if the key did not exist.
 

@@ -19,13 +19,14 @@ from typing import Any
 from danube_raft.errors import LeaseNotFound, PermissionDenied
 from danube_raft.kv import limits
 from danube_raft.kv.leases import Leases, LeaseState
+from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.kv.results import LEASE_DENIED_MESSAGE, LEASE_KEYS_DENIED
 from danube_raft.kv.users import UserCredential, Users
 from danube_raft.wire import features
 from danube_raft.wire.commands import SESSION_PUBLIC_KEY, SessionId
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.lease_operations import LeaseKeepAliveOp, LeaseRevokeOp, LeaseTimeToLiveOp
-from danube_raft.wire.permissions import READ, WRITE, RequiredPermission
+from danube_raft.wire.permissions import READ, WRITE
 
 
 class LeaseAccess:
@@ -110,14 +111,30 @@ class LeaseAccess:
             yield lease
 
     def _check_key_permissions(self, credential: UserCredential, lease: LeaseState, access: str) -> None:
-        """Check a permission on all keys of a lease. WRITE is cached, or attaching n keys would take O(n²) time."""
-        if access == WRITE and lease.verified_write_permissions is credential.permissions:
+        """Raise PermissionDenied unless the credential has a permission on all keys of a lease."""
+        permissions = credential.permissions
+        if access == WRITE and lease.verified_write_permissions is permissions:
             return
 
         # A lease may have a million keys, and one entry may check many leases.
         self._report_progress()
-        if credential.permissions.find_missing(RequiredPermission(access, key) for key in lease.keys) is not None:
+        if access == WRITE:
+            is_permitted = _can_write_all_keys(permissions, lease)
+        else:
+            is_permitted = permissions.find_denied_key(READ, lease.keys) is None
+        if not is_permitted:
             details = LEASE_KEYS_DENIED if self._should_check_keys_of_own_leases else None
             raise PermissionDenied(LEASE_DENIED_MESSAGE, details)
-        if access == WRITE:
-            lease.verified_write_permissions = credential.permissions
+
+
+def _can_write_all_keys(permissions: EffectivePermissions, lease: LeaseState) -> bool:
+    """The lease remembers either outcome, or else every put and renewal would visit all of its keys."""
+    denied_key = lease.denied_key
+    if denied_key is not None and denied_key in lease.keys and permissions.find_denied_key(WRITE, (denied_key,)):
+        return False
+
+    lease.denied_key = permissions.find_denied_key(WRITE, lease.keys)
+    if lease.denied_key is not None:
+        return False
+    lease.verified_write_permissions = permissions
+    return True

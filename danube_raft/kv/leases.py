@@ -43,6 +43,7 @@ class LeaseState:
 
     __slots__ = (
         "deadline_ms",
+        "denied_key",
         "generation",
         "heap_deadline_ms",
         "id",
@@ -74,6 +75,8 @@ class LeaseState:
         self.heap_deadline_ms = deadline_ms
         self.verified_write_permissions: object = None
         """Permissions known to cover all keys. A cache for `lease_access.py`, not part of the replicated state."""
+        self.denied_key: AnyKey | None = None
+        """The key on which a check of write permissions failed last. A cache like the previous field."""
 
     def add_key(self, key: AnyKey) -> None:
         """Add a key that the lease does not have."""

@@ -92,6 +92,7 @@ from danube_raft.wire.transactions import MIN_LARGE_TXN_BYTES, TxnOp, TxnResult,
 
 WORK_PER_ENTRY = 4
 """Reading, delivering and decoding an entry at a start takes about as long as applying this many commands."""
+MAX_UTF8_CHARACTER_BYTES = 4
 
 
 class Machine(ReplicatedState):
@@ -535,7 +536,8 @@ class Machine(ReplicatedState):
         lease = self._lease_access().get(op.lease, READ if op.keys else None)
         keys = lease.keys if op.keys else ()
         _, max_bytes = read_limits(self.feature_level)
-        if any(total_key_bytes > max_bytes for total_key_bytes in accumulate(map(key_size, keys))):
+        may_be_too_large = MAX_UTF8_CHARACTER_BYTES * sum(map(len, keys)) > max_bytes
+        if may_be_too_large and any(total_bytes > max_bytes for total_bytes in accumulate(map(key_size, keys))):
             raise RequestTooLarge
 
         _, ttl_ms, remaining_ms, key_count = self._describe_lease(lease)

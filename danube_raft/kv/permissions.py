@@ -123,11 +123,9 @@ class EffectivePermissions:
         return self._merge_path_and_role_spans(self.write, READ_ACCESS)
 
     def _merge_path_and_role_spans(self, paths: PathSet, excluded_access: str) -> list[Span]:
-        if self.roles is None:
-            return []
         role_spans = [
             permission_span(permission)
-            for role in self.roles.values()
+            for role in (self.roles or {}).values()
             for permission in role
             if permission.access != excluded_access
         ]
@@ -146,13 +144,31 @@ class EffectivePermissions:
                 return requirement
         return None
 
+    def find_denied_key(self, permission: str, keys: Iterable[AnyKey]) -> AnyKey | None:
+        """Return the first key on which READ or WRITE is missing. For many keys, this is faster than `find_missing`."""
+        if self.admin:
+            return None
+        spans = self._readable_spans if permission == permissions.READ else self._writable_spans
+        for key in keys:
+            next_span_index = bisect_right(spans, key, key=_span_start)
+            if not next_span_index:
+                return key
+            _, span_end = spans[next_span_index - 1]
+            if span_end is not None and key >= span_end:
+                return key
+        return None
+
     def _is_granted(self, requirement: RequiredPermission) -> bool:
         if self.admin:
             return requirement.permission != permissions.NODE
         if requirement.permission == permissions.READ:
-            return self.read.covers(requirement) or _spans_cover(self._readable_spans, requirement)
+            return self.read.covers(requirement) or (
+                self.roles is not None and _spans_cover(self._readable_spans, requirement)
+            )
         if requirement.permission == permissions.WRITE:
-            return self.write.covers(requirement) or _spans_cover(self._writable_spans, requirement)
+            return self.write.covers(requirement) or (
+                self.roles is not None and _spans_cover(self._writable_spans, requirement)
+            )
         if requirement.permission == permissions.SNAPSHOT:
             return self.snapshot
         return requirement.permission == permissions.ANY_WRITE and (self.has_write_paths or bool(self._writable_spans))

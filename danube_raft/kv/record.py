@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import TypeAlias
 
 from danube_raft.wire.byte_key import AnyKey, key_size
-from danube_raft.wire.records import CREATE_REVISION, KEY, VALUE, WireRecord
+from danube_raft.wire.records import KEY, VALUE, WireRecord
 
 Record: TypeAlias = tuple[AnyKey, bytes | None, int, int, int, int, int]
 """(key, value, create_revision, mod_revision, version, lease, created_at_ms)"""
@@ -75,4 +75,5 @@ def wire_bytes(record: WireRecord) -> int:
 
 def without_value(record: Record) -> Record:
     """The record without its value, for a reader that requested keys only."""
-    return (record[KEY], None, *record[CREATE_REVISION:])
+    key, _, create_revision, mod_revision, version, lease, created_at_ms = record
+    return (key, None, create_revision, mod_revision, version, lease, created_at_ms)

@@ -19,7 +19,13 @@ from danube_raft.kv.record import Record
 from danube_raft.wire.byte_key import ByteKey
 from danube_raft.wire.cluster_operations import RejectOp
 from danube_raft.wire.codec import WireArray
-from danube_raft.wire.limits import LEVEL_2_MAX_READ_BYTES, LEVEL_2_MAX_READ_RECORDS, MAX_READ_BYTES, MAX_READ_RECORDS
+from danube_raft.wire.limits import (
+    LEVEL_2_MAX_READ_BYTES,
+    LEVEL_2_MAX_READ_RECORDS,
+    MAX_INTEGER,
+    MAX_READ_BYTES,
+    MAX_READ_RECORDS,
+)
 from danube_raft.wire.records import KEY
 
 Result: TypeAlias = tuple[int, int, WireArray]
@@ -107,9 +113,27 @@ def limit_error(rejection: RejectOp) -> errors.Rejected:
     return error_type(error_message(error_type.code, rejection.limit), rejection.limit)
 
 
-def tuple_fields_size_bytes(fields: WireArray) -> int:
-    """Return how much the tuples among a result's fields add to the size of the state, or 0 if there are none."""
-    return sum([_value_bytes(field) for field in fields if type(field) is tuple])
+def tuple_fields_size_bytes(fields: WireArray, limit: int = MAX_INTEGER) -> int:
+    """Return how much the tuples among a result's fields add to the size of the state, or 0 if there are none.
+
+    Counting stops above `limit`, so a larger number is only a lower bound.
+    """
+    unvisited_tuples = [field for field in fields if type(field) is tuple]
+    size = VALUE_OVERHEAD_BYTES * len(unvisited_tuples)
+    while unvisited_tuples:
+        values = unvisited_tuples.pop()
+        size += VALUE_OVERHEAD_BYTES * len(values)
+        if size > limit:
+            break
+        for value in values:
+            value_type = type(value)
+            if value_type is int:
+                continue
+            if value_type is tuple:
+                unvisited_tuples.append(value)
+            elif value_type is str or value_type is bytes or value_type is ByteKey:
+                size += len(value)
+    return size
 
 
 def without_records(result: Result) -> Result:
@@ -126,15 +150,6 @@ def iter_records(fields: WireArray) -> Iterator[Record]:
                 yield field
             else:
                 yield from iter_records(field)
-
-
-def _value_bytes(value: Any) -> int:
-    value_type = type(value)
-    if value_type is tuple:
-        return VALUE_OVERHEAD_BYTES + sum(map(_value_bytes, value))
-    if value_type is str or value_type is bytes or value_type is ByteKey:
-        return VALUE_OVERHEAD_BYTES + len(value)
-    return VALUE_OVERHEAD_BYTES
 
 
 _MESSAGES_BY_CODE = {

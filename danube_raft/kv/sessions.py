@@ -235,7 +235,7 @@ class Sessions:
 
     def _add_result(self, session: SessionState, serial: int, result: Result) -> None:
         self.cached_bytes += limits.CACHED_RESULT_OVERHEAD_BYTES
-        size = tuple_fields_size_bytes(result[RESULT_FIELDS_INDEX])
+        size = tuple_fields_size_bytes(result[RESULT_FIELDS_INDEX], limits.MAX_CACHED_RESULT_BYTES)
         if size > limits.MAX_CACHED_RESULT_BYTES:
             result = without_records(result)
         elif size:

@@ -10,10 +10,10 @@ sorting.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
-from itertools import islice
-from operator import itemgetter
+from itertools import islice, repeat
+from operator import countOf, itemgetter
 from typing import Any, ClassVar
 
 from sortedcontainers import SortedKeyList
@@ -30,8 +30,8 @@ from danube_raft.kv.results import KEY_IS_NOT_A_COUNTER, NO_SUCH_KEY, READ_LIMIT
 from danube_raft.kv.spans import Span, contains, intersect, prefix_span
 from danube_raft.wire import features
 from danube_raft.wire import key_operations as key_ops
-from danube_raft.wire.arguments import COUNTERS_PREFIX
-from danube_raft.wire.byte_key import AnyKey, prefix_range
+from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX
+from danube_raft.wire.byte_key import AnyKey, prefix_end, prefix_range
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import Handlers, RemovedResult
 from danube_raft.wire.limits import (
@@ -80,8 +80,13 @@ _CHANGES_PER_READ_COST_UNIT = 16
 """At feature levels 3 and 4, each range read or delete counts this many earlier changes as one visited record."""
 READ_COST_PER_DELETED_SPAN = 4
 """The cost, in visited records, of counting the keys in one span that an earlier step has deleted."""
-_SORT_BATCH_RECORDS = 100
-"""A sorted range with a limit drops the records beyond the limit after it has collected at least this many more."""
+_BATCH_RECORDS = 200
+"""A range collects this many records at a time, before it charges them or drops those beyond its limit."""
+_NO_LIMIT = 1 << 30
+"""More records than any read limit allows, and few enough for `islice` on every platform."""
+_MARKS_START = COUNTER_MARKER_KEYS_PREFIX
+_MARKS_END = prefix_end(COUNTER_MARKER_KEYS_PREFIX) or ""
+"""`client_view` changes no record outside this span."""
 
 
 def read_limits(feature_level: int) -> tuple[int, int]:
@@ -95,6 +100,32 @@ def reads_end_of_queue(step: RangeStep) -> bool:
     """Whether a range asks for the oldest or newest key, as etcd's lock recipes do."""
     has_other_filter = step.min_mod_revision or step.max_mod_revision or step.min_create_revision
     return (step.order, step.limit, step.revision) == ("create_revision", 1, None) and not has_other_filter
+
+
+def has_revision_filter(step: RangeStep) -> bool:
+    """Whether a range may skip records because of their revisions."""
+    return bool(step.min_mod_revision or step.max_mod_revision or step.min_create_revision or step.max_create_revision)
+
+
+def _filter_by_revisions(step: RangeStep, records: Iterable[Record]) -> Iterator[Record]:
+    min_mod_revision = step.min_mod_revision
+    max_mod_revision = step.max_mod_revision or MAX_INTEGER
+    min_create_revision = step.min_create_revision
+    max_create_revision = step.max_create_revision or MAX_INTEGER
+    return (
+        record
+        for record in records
+        if min_mod_revision <= record[MOD_REVISION] <= max_mod_revision
+        and min_create_revision <= record[CREATE_REVISION] <= max_create_revision
+    )
+
+
+def _convert_marks(records: Iterable[Record], convert: Callable[[Record], Record]) -> Iterator[Record]:
+    """Like `map`, but without a call for a record that cannot be the mark of a counter."""
+    return (
+        record if record[VALUE] or not _MARKS_START <= record[KEY] < _MARKS_END else convert(record)
+        for record in records
+    )
 
 
 def allocate_id_block(counter: Record | None, count: int, new_counter_value: int) -> tuple[int, bytes]:
@@ -216,14 +247,24 @@ class TxnDraft:
             comparable_record = self._to_comparable_record(record) if record else None
             return record_satisfies_condition(comparable_record, field, relation, expected)
 
-        # Every key in a range must satisfy the condition. An empty range counts as one absent key.
-        key_in_range = None
-        for key_in_range in self._history.keys(key, end or None):
-            self._consume_read_budget(0)
-            comparable_record = self._to_comparable_record(self._records[key_in_range])
-            if not record_satisfies_condition(comparable_record, field, relation, expected):
-                return False
-        return key_in_range is not None or record_satisfies_condition(None, field, relation, expected)
+        return self._evaluate_range_condition((key, end or None), field, relation, expected)
+
+    def _evaluate_range_condition(self, span: Span, field: str, relation: str, expected: Any) -> bool:
+        """Every key in a range must satisfy the condition. An empty range counts as one absent key."""
+        visited_before = self.records_visited
+        records = self._visit(map(self._records.__getitem__, self._history.keys(*span)))
+        if field == "value":
+            records = _convert_marks(records, self._to_comparable_record)
+        actual_values: Iterator[Any] = map(itemgetter(RECORD_FIELDS[field]), records)
+        expected_value = expected
+        if field == "lease":
+            actual_values = map(FIRST_NEGATIVE_LEASE_ID.__xor__, actual_values)
+            expected_value ^= FIRST_NEGATIVE_LEASE_ID
+
+        if not all(map(RELATIONS[relation], actual_values, repeat(expected_value))):
+            self._consume_read_budget(0)  # the record that ended the scan
+            return False
+        return self.records_visited > visited_before or record_satisfies_condition(None, field, relation, expected)
 
     def execute_steps(self, steps: Branch) -> tuple[WireArray, ...]:
         """Evaluate the steps and return the result of each. An error rejects the whole transaction."""
@@ -299,13 +340,10 @@ class TxnDraft:
         previous_records = tuple(self._deletable_records(span)) if step.prev else None
         return DeleteRangeResult(self._delete_span(span), previous_records)
 
-    def _deletable_records(self, span: Span) -> Iterator[Record]:
-        """Yield the records that deleting this span removes. Skipped reserved records count towards the read limit."""
-        for record in self._iter_records(span):
-            if self._is_reserved(record[KEY]):
-                self._consume_read_budget(0)
-            else:
-                yield self._prepare_record_for_result(record)
+    def _deletable_records(self, span: Span) -> list[Record]:
+        """Return the records that deleting this span removes. Reserved records count towards the read limit too."""
+        records = self._visit(self._iter_records(span))
+        return self._collect(record for record in records if not self._is_reserved(record[KEY]))
 
     def _delete_span(self, span: Span) -> int:
         """Record the deletion of a span, and return the number of keys that it deletes."""
@@ -390,8 +428,7 @@ class TxnDraft:
     @RangeStep.handler(_handlers)
     def _range(self, step: RangeStep) -> RangeStepResult:
         revision = step.revision
-        limit = step.limit
-        keys_only = step.keys_only
+        limit = min(step.limit or _NO_LIMIT, _NO_LIMIT)
 
         if revision is not None and self._feature_level >= features.HISTORY_GAPS:
             self._history.check_revision(revision, step.watchable)
@@ -401,45 +438,36 @@ class TxnDraft:
         self._add_read_cost_of_prior_writes()
 
         span = prefix_span(step.prefix, step.start, step.end)
-        is_sorted_by_key = step.order == "key"
-        min_mod_revision = step.min_mod_revision
-        max_mod_revision = step.max_mod_revision or MAX_INTEGER
-        min_create_revision = step.min_create_revision
-        max_create_revision = step.max_create_revision or MAX_INTEGER
+        matches = self._visit(self._iter_candidates(step, span))
+        if has_revision_filter(step):
+            matches = _filter_by_revisions(step, matches)
 
-        records: list[Record] = []
-        has_more = False
-        for record in self._iter_candidates(step, span):
-            passes_filters = (
-                min_mod_revision <= record[MOD_REVISION] <= max_mod_revision
-                and min_create_revision <= record[CREATE_REVISION] <= max_create_revision
-            )
-            if not passes_filters:
-                self._consume_read_budget(0)
-            elif is_sorted_by_key and len(records) == limit:
-                has_more = True
-                break
-            elif is_sorted_by_key:
-                records.append(self._prepare_record_for_result(without_value(record) if keys_only else record))
-            else:
-                self._consume_read_budget(0)
-                records.append(self._to_comparable_record(record))
-                if limit is not None and len(records) > 2 * limit + _SORT_BATCH_RECORDS:
-                    records.sort(key=itemgetter(RECORD_FIELDS[step.order]), reverse=step.descending)
-                    del records[limit + 1 :]  # the extra record shows that there are more
-
-        if not is_sorted_by_key:
-            records.sort(key=itemgetter(RECORD_FIELDS[step.order]), reverse=step.descending)
-            has_more = limit is not None and len(records) > limit
-            records = [
-                without_value(record) if keys_only else self._to_client_visible_record(record)
-                for record in records[:limit]
-            ]
-            for record in records:
-                self._consume_read_budget(wire_bytes(record), 0)
+        if step.order == "key":
+            records = self._collect(islice(map(without_value, matches) if step.keys_only else matches, limit))
+            has_more = next(matches, None) is not None
+            self._consume_read_budget(0, 0)
+        else:
+            records = self._sort(step, matches, limit)
+            has_more = len(records) > limit
+            # Unlike in key order, a mark is charged with the value that the client sees.
+            page = _convert_marks(records[:limit], self._to_client_visible_record)
+            records = self._collect(map(without_value, page) if step.keys_only else page)
 
         total = self._count(span, revision) if step.total else None
         return RangeStepResult(tuple(records), has_more, total)
+
+    def _sort(self, step: RangeStep, matches: Iterator[Record], limit: int) -> list[Record]:
+        """Sort the records of a range. Beyond its limit, keep one, which shows that there are more."""
+        if step.order == "value":
+            matches = _convert_marks(matches, self._to_comparable_record)
+        sort_key = itemgetter(RECORD_FIELDS[step.order])
+
+        records: list[Record] = []
+        while batch := list(islice(matches, limit + _BATCH_RECORDS)):
+            records += batch
+            records.sort(key=sort_key, reverse=step.descending)
+            del records[limit + 1 :]
+        return records
 
     def _iter_candidates(self, step: RangeStep, span: Span) -> Iterator[Record]:
         """Yield at least the records that decide the result of a range, in the order of a scan.
@@ -467,11 +495,9 @@ class TxnDraft:
         """Count the keys in a span, after the earlier steps or at a past revision."""
         if revision is None:
             return self._history.count(*span) + self._created_keys.count(span) - self._count_deleted(span)
-        count = 0
-        for _ in self._iter_records(span, revision):
-            self._consume_read_budget(0)
-            count += 1
-        return count
+        key_count = self._history.count(*span) + self._history.count_deleted(*span)
+        self._consume_read_budget(0, min(key_count, self._max_records + 1))
+        return key_count - countOf(self._history.records_at(*span, revision), None)
 
     def _current_record(self, key: AnyKey) -> Record | None:
         """Return a key's record as modified by the earlier steps."""
@@ -482,26 +508,67 @@ class TxnDraft:
         return self._records.get(key)
 
     def _is_in_deleted_span(self, key: AnyKey) -> bool:
-        span = next(self._deleted_spans.irange_key(None, key, reverse=True), None)
-        return span is not None and contains(span, key)
+        next_span_index = self._deleted_spans.bisect_key_right(key)
+        return next_span_index > 0 and contains(self._deleted_spans[next_span_index - 1], key)
+
+    def _may_overlap_deleted_span(self, span: Span) -> bool:
+        start, end = span
+        last_span = next(self._deleted_spans.irange_key(None, end, (True, False), reverse=True), None)
+        if last_span is None:
+            return False
+        _, last_end = last_span
+        return last_end is None or start < last_end
 
     def _iter_records(self, span: Span, revision: int | None = None, reverse: bool = False) -> Iterator[Record]:
-        """Yield a span's records in key order, as modified by the earlier steps or at a past revision."""
+        """Iterate over a span's records in key order, as modified by the earlier steps or at a past revision."""
         history = self._history
-        records: Iterable[Record | None]
-        if revision is None:
-            keys = history.keys(*span, reverse)
-            created_keys = self._created_keys.keys(span, reverse)
-            records = map(self._current_record, merge(keys, created_keys, reverse=reverse) if created_keys else keys)
-        else:
-            records = (history.record_at(key, revision) for key in history.retained_keys(*span, reverse))
+        if revision is not None:
+            return self._skip_absent(history.records_at(*span, revision, reverse))
 
+        keys: Iterable[AnyKey] = history.keys(*span, reverse)
+        changes = self.changes
+        records = self._records
+        if not changes:
+            return map(records.__getitem__, keys)
+
+        if self._created_keys.count(span):
+            keys = merge(keys, self._created_keys.keys(span, reverse), reverse=reverse)
+        if self._deleted_spans and self._may_overlap_deleted_span(span):
+            return self._skip_absent(map(self._current_record, keys))
+        return self._skip_absent(changes[key] if key in changes else records[key] for key in keys)
+
+    def _skip_absent(self, records: Iterable[Record | None]) -> Iterator[Record]:
+        """Skipping a deleted key counts as work, because an earlier step may have deleted a million of them."""
         for record in records:
             if record is None:
-                # Skipping a deleted key counts as work, because an earlier step may have deleted a million of them.
                 self._consume_read_budget(0)
             else:
                 yield record
+
+    def _visit(self, records: Iterable[Record]) -> Iterator[Record]:
+        """Yield the records, and charge each as visited once the caller asks for the next.
+
+        The limit is checked only now and then, so a caller that stops early must call `_consume_read_budget`.
+        """
+        for record in records:
+            yield record
+            self.records_visited += 1
+            if self.records_visited > self._progress_report_threshold:
+                self._consume_read_budget(0, 0)
+        self._consume_read_budget(0, 0)
+
+    def _collect(self, records: Iterator[Record]) -> list[Record]:
+        """Prepare visited records for a result, and charge their bytes to the read limit."""
+        result: list[Record] = []
+        while batch := list(islice(records, _BATCH_RECORDS)):
+            sizes = list(map(wire_bytes, batch))
+            # Only a single record can be exempt from the limit.
+            largest_size = max(sizes)
+            self._consume_read_budget(largest_size, 0)
+            self.bytes_returned += sum(sizes) - largest_size
+            self._consume_read_budget(0, 0)
+            result += _convert_marks(batch, self._to_client_visible_record)
+        return result
 
     def _prepare_record_for_result(self, record: Record) -> Record:
         """Prepare a record for a result, and charge it to the read limit."""

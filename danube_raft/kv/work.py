@@ -17,7 +17,7 @@ from danube_raft.kv import limits
 from danube_raft.kv.history import History
 from danube_raft.kv.spans import Span, prefix_span
 from danube_raft.kv.state import ReplicatedState
-from danube_raft.kv.transaction import READ_COST_PER_DELETED_SPAN, reads_end_of_queue
+from danube_raft.kv.transaction import READ_COST_PER_DELETED_SPAN, has_revision_filter, reads_end_of_queue
 from danube_raft.wire import key_operations as key_ops
 from danube_raft.wire import lease_operations as lease_ops
 from danube_raft.wire.byte_key import next_key, prefix_range
@@ -175,7 +175,7 @@ def _estimate_range(machine: ReplicatedState, step: RangeStep, put_count: int, d
 
     key_count = history.count(*span) + put_count
     visited_count = key_count
-    if step.limit is not None and step.order == "key" and not _has_filter(step):
+    if step.limit is not None and step.order == "key" and not has_revision_filter(step):
         visited_count = min(key_count, step.limit + 1 + deleted_key_count)
 
     work = visited_count
@@ -196,10 +196,6 @@ def _sample_value_bytes(history: History, span: Span) -> int:
     """Return the mean size of the first values in a span."""
     sizes = [len(history.records[key][VALUE] or b"") for key in islice(history.keys(*span), _SAMPLED_VALUES)]
     return sum(sizes) // max(1, len(sizes))
-
-
-def _has_filter(step: RangeStep) -> bool:
-    return any((step.min_mod_revision, step.max_mod_revision, step.min_create_revision, step.max_create_revision))
 
 
 _ESTIMATORS: dict[str, Callable[[ReplicatedState, Any], int]] = {
@@ -259,6 +255,6 @@ def _estimate_range_read_cost(history: History, step: RangeStep) -> int:
     count = history.count(*prefix_span(step.prefix, step.start, step.end))
     if step.revision is not None:
         return count + len(history.events) - history.event_position(step.revision)
-    if step.limit is not None and step.order == "key" and not _has_filter(step):
+    if step.limit is not None and step.order == "key" and not has_revision_filter(step):
         return min(count, step.limit + 1)
     return count
