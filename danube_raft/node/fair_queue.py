@@ -81,6 +81,11 @@ class FairQueue(Generic[ItemT]):
         else:
             self.items_by_client[client].append(item)
 
+    def peek(self) -> ItemT:
+        """Return the item that `pop` would return."""
+        *_, client = self._heap[0]
+        return self.items_by_client[client][0]
+
     def pop(self) -> ItemT:
         """Remove and return the item to serve next."""
         assert self._uncharged is None

@@ -300,6 +300,28 @@ def test_lagging_node_deletes_nothing_after_delete_completed(cluster):
 # ---------------------------------------------------------------- permissions
 
 
+@pytest.mark.parametrize("heavy_key_count", [150, 250], ids=["whole", "chunked"])
+def test_light_user_does_not_wait_for_large_deletes_of_another(tmp_path, heavy_key_count):
+    node = AuthenticatedKv(tmp_path, delete_max_keys=200)
+    heavy = node.add_user("heavy", write=("/heavy/",))
+    light = node.add_user("light", write=("/light/",))
+    key_counts = {f"/heavy/{number}/": heavy_key_count for number in range(5)} | {"/light/": 20}
+    for prefix, key_count in key_counts.items():
+        for number in range(key_count):
+            node.write("put", f"{prefix}{number:03}", b"")
+
+    for request_id, prefix in enumerate(key_counts, 1):
+        node.send_and_run("delete_prefix", request_id, prefix, key=light if prefix == "/light/" else heavy)
+    while not node.replies(5):
+        node.settle()
+        node.advance(10)
+
+    assert [node.replies(request_id)[0][2] for request_id in range(1, 7)] == list(key_counts.values())
+    tombstones = [event for event in node.machine.history.events if event[1] is None]
+    light_revision = next(event[3] for event in tombstones if event[0].startswith("/light/"))
+    assert light_revision <= tombstones[0][3] + 2
+
+
 def test_removing_user_fails_its_large_delete(tmp_path):
     """This holds whether the request is queued or its first chunk is in flight."""
     node = AuthenticatedKv(tmp_path, delete_max_keys=20)

@@ -1,8 +1,8 @@
 """Serializes large deletes and splits very large ones into chunks, so that other writes stall only briefly.
 
 Deleting a key takes a few microseconds on every replica, and no other write is applied during that time. A request
-that deletes more than a few keys is therefore queued here until the earlier ones are applied. All other requests go
-straight to `writes.py`.
+that deletes more than a few keys is therefore queued here until the earlier ones are applied. Users take turns,
+measured in keys (`node/fair_queue.py`). All other requests go straight to `writes.py`.
 
 A `delete_prefix` of more than `delete_max_keys` keys spans several revisions. This node deletes most of the keys in
 chunks (`DeleteChunks`), interleaved with other large deletes. It then proposes the request itself, which deletes the
@@ -22,7 +22,6 @@ still has the correct total, because the chunks are writes of a session that the
 
 from __future__ import annotations
 
-from collections import deque
 from dataclasses import dataclass
 from functools import partial
 from hashlib import blake2b
@@ -32,6 +31,7 @@ from danube_raft.errors import DanubeRaftError, NoLeader, Timeout, Uncertain
 from danube_raft.kv.deletion import max_deleted_keys, next_delete_chunk
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import BEHIND_HORIZON, RESULT_STATUS_INDEX, Result, error_message
+from danube_raft.node.fair_queue import FairQueue
 from danube_raft.node.kv_server.cleanup.proposal_pacer import ProposalPacer
 from danube_raft.node.kv_server.cleanup.retention import effective_max_events
 from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimit
@@ -140,7 +140,7 @@ class LargeDelete:
 
 
 class DeletePacer(Service):
-    """A stage of the write path that queues requests that may delete many keys, and proposes them in order."""
+    """A stage of the write path that queues requests that may delete many keys, and proposes them in turn."""
 
     def __init__(self, replica: Replica, write_service: WriteService, request_log: RequestLog) -> None:
         self._request_log = request_log
@@ -149,8 +149,8 @@ class DeletePacer(Service):
         self._max_unchunked_keys = replica.config.delete_max_keys
         self._max_keys_per_chunk = max(1, self._max_unchunked_keys // CHUNK_SIZE_DIVISOR)
         self._pending_deletes = PendingRequests[LargeDelete](QueueLimit(replica.config, "large deletes"))
-        self._delete_queue: deque[LargeDelete] = deque()
-        """The requests of `_pending_deletes` in processing order. May also contain completed requests."""
+        self._delete_queue: FairQueue[LargeDelete] = FairQueue()
+        """The requests of `_pending_deletes`, by user. May also contain completed requests."""
         self._request_count = 0
         self._proposal_pacer = ProposalPacer()
 
@@ -177,7 +177,7 @@ class DeletePacer(Service):
             return
         delete = LargeDelete(request, write, key_count, chunks)
         self._pending_deletes.add(delete, request)
-        self._delete_queue.append(delete)
+        self._delete_queue.push(request.user, delete, first_cost=min(key_count, self._max_unchunked_keys))
         self.wake()
 
     def _count_affected_keys(self, op: Operation[Any]) -> int:
@@ -214,36 +214,41 @@ class DeletePacer(Service):
             error = Timeout("the delete timed out in the queue behind other large deletes; it was not started")
             self._fail(delete, "the deadline passed", error)
         self._proposal_pacer.update(now, self._replica.apply_ms)
-        while self._delete_queue and now >= self._proposal_pacer.ready_at:
-            delete = self._delete_queue.popleft()
+        queue = self._delete_queue
+        while queue.items_by_client and now >= self._proposal_pacer.ready_at:
+            delete = queue.peek()
             if delete.is_finished:
-                continue
-            if delete.chunks is None:
-                self._propose_unchunked_deletes(delete, now)
+                queue.pop()
+                queue.charge(0)
+            elif delete.chunks is None:
+                self._propose_unchunked_deletes(now)
             else:
-                self._advance_chunked_delete(delete, delete.chunks, now)
+                self._advance_chunked_delete(queue.pop(), delete.chunks, now)
+                queue.charge(self._max_keys_per_chunk)
         self.wake(self._pending_deletes.deadline)
-        if self._delete_queue:
+        if queue.items_by_client:
             self.wake(self._proposal_pacer.ready_at)
 
-    def _propose_unchunked_deletes(self, delete: LargeDelete, now: int) -> None:
-        """Propose a request together with the following requests that fit into the same entry."""
-        batched_deletes = [delete]
-        key_count = delete.key_count
-        while self._delete_queue:
-            next_delete = self._delete_queue[0]
-            if next_delete.chunks is not None or key_count + next_delete.key_count > self._max_keys_per_chunk:
+    def _propose_unchunked_deletes(self, now: int) -> None:
+        """Propose the next request together with the following requests that fit into the same entry."""
+        queue = self._delete_queue
+        batched_deletes: list[LargeDelete] = []
+        key_count = 0
+        while queue.items_by_client:
+            delete = queue.peek()
+            key_count += delete.key_count
+            if batched_deletes and (delete.chunks is not None or key_count > self._max_keys_per_chunk):
                 break
-            batched_deletes.append(self._delete_queue.popleft())
-            key_count += next_delete.key_count
+            batched_deletes.append(queue.pop())
+            queue.charge(delete.key_count)
 
-        for queued_delete in batched_deletes:
-            if not queued_delete.is_finished:
-                self._remove_pending(queued_delete)
-                try:
-                    queued_delete.write(queued_delete.request, now)
-                except DanubeRaftError as error:
-                    self._replica.reject(queued_delete.request, error)
+        pending_deletes = [delete for delete in batched_deletes if not delete.is_finished]
+        self._remove_pending(*pending_deletes)
+        for delete in pending_deletes:
+            try:
+                delete.write(delete.request, now)
+            except DanubeRaftError as error:
+                self._replica.reject(delete.request, error)
 
         # An empty expiry is a no-op. Its callback signals that the requests are applied, whatever their outcome.
         self._propose(build_command(ExpireOp(leases=())), NO_SENDER, now)
@@ -282,13 +287,13 @@ class DeletePacer(Service):
         elif chunks.next_serial <= chunks.proposed_serial:
             # The chunks' session could not be created because the session limit is reached.
             delete.chunks = None
-            self._delete_queue.appendleft(delete)
+            self._delete_queue.push(delete.request.user, delete, overtakes=True)
         elif needs_chunk and can_add_chunk:
             self._propose_chunk(delete, chunks, now)
         else:
             # Propose the request itself. Its result is final, even if the sender's permissions have changed.
             delete.is_final_command_proposed = True
-            self._delete_queue.appendleft(delete)
+            self._delete_queue.push(delete.request.user, delete, overtakes=True)
             self._propose(chunks.command, delete.request.sender, now)
 
     def _propose_chunk(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
@@ -301,11 +306,11 @@ class DeletePacer(Service):
             and history.next_compaction_revision(max_events, config.history_max_bytes) is not None
         )
         if awaits_compaction:
-            self._delete_queue.appendleft(delete)
+            self._delete_queue.push(delete.request.user, delete, overtakes=True)
             self._proposal_pacer.ready_at = now + COMPACTION_CHECK_INTERVAL_MS
             return
 
-        self._delete_queue.append(delete)
+        self._delete_queue.push(delete.request.user, delete)
         prefix = delete.request.parse(DeletePrefixOp).prefix
         condition, steps = next_delete_chunk(history, self._replica.machine.reserved, prefix, self._max_keys_per_chunk)
         chunks.proposed_serial = chunks.next_serial
@@ -361,7 +366,8 @@ class DeletePacer(Service):
         request = chunks.date_request(delete.request) if chunks else delete.request
         self._replica.reject(request, error)
 
-    def _remove_pending(self, delete: LargeDelete) -> None:
-        """Remove the request from the pending set."""
-        delete.is_finished = True
-        self._pending_deletes.pop_matching(lambda pending: pending is delete)
+    def _remove_pending(self, *deletes: LargeDelete) -> None:
+        """Remove the requests from the pending set."""
+        for delete in deletes:
+            delete.is_finished = True
+        self._pending_deletes.pop_matching(lambda pending: pending.is_finished)
