@@ -486,6 +486,8 @@ class BackupStatus(TypedDict, total=False):
     """Whether `backup_dir` shares its free space with the data directory; false before the first backup."""
     backup_retention_failed: bool
     """Whether `backup_error` concerns only the deletion of old backups."""
+    backup_running: bool
+    """Whether the node is taking a backup that has made progress within the last minute."""
 
 
 class JobFailures(TypedDict, total=False):

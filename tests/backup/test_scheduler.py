@@ -7,9 +7,10 @@ import pytest
 
 from danube_raft.backup.catalog import backup_name
 from danube_raft.config import Config
-from danube_raft.errors import NoSpace, Overloaded
+from danube_raft.errors import LeaseExists, NoSpace, Overloaded, Timeout
 from danube_raft.node.supervisor import backups
-from danube_raft.wire.lease_operations import LeaseGrantOp
+from danube_raft.wire.cluster_operations import MemberReportOp
+from danube_raft.wire.lease_operations import LeaseGrantOp, LeaseKeepAliveOp, LeaseRevokeOp
 from tests.support.nodes.real_node import until
 
 
@@ -62,3 +63,53 @@ def test_unexpected_exception_is_reported_and_retried(monkeypatch, caplog):
         until(lambda: view.backup["backups_failed"] > 1 or not scheduler._thread.is_alive(), "a retry")
     assert view.backup["backup_error"] == "unexpected KeyError: 'row'"
     assert caplog.text.count("Traceback") > 1
+
+
+@pytest.mark.parametrize(
+    ("lease_ttl_ms", "other_report", "expected_wait_s"),
+    [
+        (60_000, {"backup_ms": 1, "backup_running": False}, 5),
+        (60_000, {}, 5),
+        (1 << 40, {"backup_ms": 1}, 5),
+        (1 << 40, None, 5),
+        (60_000, {"backup_ms": 1}, 150),
+        (60_000, None, 150),
+        (60_000, {"backup_ms": 1, "backup_running": True}, None),
+    ],
+)
+def test_existing_lease_delays_only_for_a_possible_backup(monkeypatch, lease_ttl_ms, other_report, expected_wait_s):
+    started_at = 9_000_000
+    clock = SimpleNamespace(now=started_at, time=lambda: clock.now, monotonic=lambda: clock.now)
+    monkeypatch.setattr(backups, "time", clock)
+    waits_s = []
+
+    class Scheduler(backups.BackupScheduler):
+        def _run(self):
+            pass
+
+        def _request(self, op):
+            assert not isinstance(op, LeaseKeepAliveOp | LeaseRevokeOp)
+            if isinstance(op, LeaseGrantOp):
+                raise LeaseExists
+            if isinstance(op, MemberReportOp) and other_report is None:
+                raise Timeout
+            return SimpleNamespace(status={"feature_level": 4}, ttl_ms=lease_ttl_ms, report=other_report)
+
+        def _call_worker(self, *_):
+            return []
+
+        def _take_backup(self, backup_at):
+            waits_s.append(backup_at - started_at)
+            for has_progress, expected in ((True, True), (False, False), (True, True)):
+                clock.now += 61
+                self._keep_lease_alive(has_progress)
+                assert view.backup["backup_running"] is expected
+
+    members = [{"node_id": 10}, {"node_id": 20}]
+    view = SimpleNamespace(backup={}, identity=SimpleNamespace(node_id=10), report=lambda _: {"members": members})
+    scheduler = Scheduler(Config(backup_dir=".", backup_ms=600_000), view)
+    scheduler._closing.wait = lambda delay_s: setattr(clock, "now", clock.now + delay_s)
+    while not waits_s and clock.now < started_at + 1_000:
+        scheduler._closing.wait(scheduler._back_up_if_due())
+    assert waits_s == ([] if expected_wait_s is None else [pytest.approx(expected_wait_s + 5, abs=5)])
+    assert not view.backup["backup_running"]

@@ -3,7 +3,7 @@
 import os
 import stat
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from http.client import HTTPConnection
 
 import pytest
@@ -11,6 +11,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from danube_raft.backup.catalog import backup_name, find_backups
 from danube_raft.backup.location import BackupDirectory
+from danube_raft.errors import LeaseExists
+from danube_raft.wire.limits import BACKUP_LEASE_ID
 from tests.support.backup.s3_mock import BUCKET, S3Mock
 from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.nodes.ports import free_ports
@@ -30,6 +32,25 @@ def scrape_metrics(port):
         connection.request("GET", "/metrics")
         families = text_string_to_metric_families(connection.getresponse().read().decode())
     return {sample.name.removeprefix("danube_raft_"): sample.value for family in families for sample in family.samples}
+
+
+def test_backups_continue_beside_a_clients_lease_with_their_id(tmp_path):
+    backup_dir = tmp_path / "backups"
+    backup_dir.mkdir()
+    with RealCluster(tmp_path, backup_dir=backup_dir, backup_ms=1_000) as cluster, cluster.store() as store:
+        cluster_id = store.status()["cluster_id"]
+
+        def try_grant():
+            with suppress(LeaseExists):
+                return store.lease_grant(60_000, lease=BACKUP_LEASE_ID)
+
+        cluster.until(try_grant, "the lease")
+        granted_at = time.time()
+        cluster.until(
+            lambda: any(started_at > granted_at for started_at, _ in list_backups(backup_dir, cluster_id)), "a backup"
+        )
+        assert time.time() < granted_at + 60
+        assert not try_grant()
 
 
 def test_nodes_share_backup_dir_and_backup_is_restorable(tmp_path):

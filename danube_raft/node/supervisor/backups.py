@@ -6,6 +6,8 @@
 - Only the node that holds the lease `BACKUP_LEASE_ID` takes a backup. If the store cannot grant the lease, because it
   is full, overloaded or at feature level 1, a node takes its backup without the lease. The members then start in
   different seconds, so that none replaces the backup of another.
+- Clients can grant, renew and revoke that lease too. A node that has to wait therefore queries the other members. It
+  keeps waiting only while one of them may be taking a backup, and then does without the lease.
 - A backup contains every write that was acknowledged before the backup started.
 - Retention follows each verified backup. If it fails, it is reported and retried like a failed backup.
 - Retention also precedes a backup, so that a lowered `backup_keep` frees a full volume. Failed backups must not
@@ -25,7 +27,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
-from typing import Any, Unpack
+from typing import Any, Unpack, cast
 
 from danube_raft import errors
 from danube_raft.backup.catalog import BackupFile
@@ -40,11 +42,11 @@ from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.storage.snapshot_store import locate_snapshot
 from danube_raft.wire import client, features
-from danube_raft.wire.cluster_operations import SnapshotRow, SnapshotTakeOp, StatusOp
+from danube_raft.wire.cluster_operations import MemberReportOp, SnapshotRow, SnapshotTakeOp, StatusOp
 from danube_raft.wire.codec import as_named_tuple
 from danube_raft.wire.declarations import Operation, ResultT
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
-from danube_raft.wire.lease_operations import LeaseGrantOp, LeaseKeepAliveOp, LeaseRevokeOp
+from danube_raft.wire.lease_operations import LeaseGrantOp, LeaseKeepAliveOp, LeaseRevokeOp, LeaseTimeToLiveOp
 from danube_raft.wire.limits import BACKUP_LEASE_ID
 from danube_raft.wire.status import NO_SPACE, OTHER_CAUSE, PYTHON_REPLACED, BackupStatus
 
@@ -88,6 +90,10 @@ class BackupScheduler:
         self._closing = threading.Event()
         self._renew_lease_at: float | None = None
         """When to renew the lease; None if this node does not hold it."""
+        self._waiting_since: float | None = None
+        """When this node first tried to start the backup that is due."""
+        self._running_until: float | None = None
+        """When this node's backup counts as stalled, unless it makes progress; None between backups."""
         self._update_status(
             backup_ms=config.backup_ms,
             backup_at_ms=0,
@@ -99,6 +105,7 @@ class BackupScheduler:
             backup_keep_max=None,
             backup_on_data_volume=False,
             backup_retention_failed=False,
+            backup_running=False,
         )
         self._thread = threading.Thread(target=self._run, name="danube-raft-backups", daemon=True)
         self._thread.start()
@@ -145,6 +152,7 @@ class BackupScheduler:
             log.warning("backup failed: %s", error.message)
             return self._record_failure(error.message, _classify_failure(error))
 
+        self._waiting_since = None
         try:
             self._apply_pending_retention()
         except errors.DanubeRaftError as error:
@@ -210,27 +218,76 @@ class BackupScheduler:
 
     @contextmanager
     def _hold_lease(self) -> Iterator[None]:
-        """Hold the backup lease for the duration of the block. Raises LeaseExists if another node holds it."""
+        """Hold the backup lease for the duration of the block. Raises LeaseExists if it is another node's turn."""
         # Feature level 1 rejects a lease with a chosen ID, and the rejection would count as a request error.
         if self._request(StatusOp()).status["feature_level"] >= features.ETCD_LEASES:
             with suppress(errors.NoSpace, errors.Overloaded):
-                self._request(LeaseGrantOp(ttl_ms=LEASE_TTL_MS, id=BACKUP_LEASE_ID))
-                self._renew_lease_at = time.monotonic() + LEASE_TTL_MS / 4_000
+                self._try_grant_lease()
         if self._renew_lease_at is None:
             self._wait_for_own_second()
+        self._running_until = time.monotonic() + LEASE_TTL_MS / 1_000
+        self._update_status(backup_running=True)
         try:
             yield
         finally:
+            self._waiting_since = None
+            self._running_until = None
+            self._update_status(backup_running=False)
             if self._renew_lease_at is not None:
                 self._renew_lease_at = None
                 # If the revoke fails, the lease expires.
                 with suppress(errors.DanubeRaftError):
                     self._request(LeaseRevokeOp(lease=BACKUP_LEASE_ID))
 
+    def _try_grant_lease(self) -> None:
+        """Take the lease, unless it serves no backup. Raises LeaseExists if another node may be taking a backup."""
+        if self._waiting_since is None:
+            self._waiting_since = time.monotonic()
+        waited_s = time.monotonic() - self._waiting_since
+        if waited_s < LEASE_RETRY_DELAY_S:
+            self._grant_lease()
+            return
+
+        # Of two waiting nodes, the later one then sees the backup of the earlier one.
+        self._wait_for_own_second()
+        other_ids = [node_id for node_id in self._list_member_ids() if node_id != self._view.identity.node_id]
+        running_states = [self._fetch_backup_running(node_id) for node_id in other_ids]
+        if any(running_states):
+            raise errors.LeaseExists
+        try:
+            self._grant_lease()
+        except errors.LeaseExists:
+            max_wait_s = max(LEASE_TTL_MS / 1_000, self._interval_s / 4)
+            if None in running_states and waited_s < max_wait_s and self._may_be_lease_of_node():
+                raise
+
+    def _grant_lease(self) -> None:
+        self._request(LeaseGrantOp(ttl_ms=LEASE_TTL_MS, id=BACKUP_LEASE_ID))
+        self._renew_lease_at = time.monotonic() + LEASE_TTL_MS / 4_000
+
+    def _fetch_backup_running(self, node_id: int) -> bool | None:
+        """Whether a member is taking a backup; None if it is unreachable, or runs a release up to 0.10.0."""
+        try:
+            report = self._request(MemberReportOp(node_id=node_id, report="diagnostics")).report
+        except errors.DanubeRaftError:
+            return None
+        status = cast("BackupStatus", report)
+        return status.get("backup_running") if "backup_ms" in status else False
+
+    def _may_be_lease_of_node(self) -> bool:
+        try:
+            return self._request(LeaseTimeToLiveOp(lease=BACKUP_LEASE_ID)).ttl_ms == LEASE_TTL_MS
+        except errors.DanubeRaftError:
+            return True
+
+    def _list_member_ids(self) -> list[int]:
+        members = self._view.report(CONSENSUS).get("members", ())
+        return sorted({self._view.identity.node_id, *(member["node_id"] for member in members)})
+
     def _wait_for_own_second(self) -> None:
         """Wait for a second in which no other member starts a backup. The members take turns in the order of IDs."""
         own_id = self._view.identity.node_id
-        node_ids = sorted({own_id, *(member["node_id"] for member in self._view.report(CONSENSUS).get("members", ()))})
+        node_ids = self._list_member_ids()
         while int(time.time()) % len(node_ids) != node_ids.index(own_id):
             if self._closing.wait(POLL_INTERVAL_S):
                 raise _ShutdownRequested
@@ -242,6 +299,10 @@ class BackupScheduler:
         """
         if self._closing.is_set():
             raise _ShutdownRequested
+        if self._running_until is not None:
+            if has_progress:
+                self._running_until = time.monotonic() + LEASE_TTL_MS / 1_000
+            self._update_status(backup_running=time.monotonic() < self._running_until)
         if has_progress and self._renew_lease_at is not None and time.monotonic() >= self._renew_lease_at:
             self._renew_lease_at = time.monotonic() + LEASE_TTL_MS / 4_000
             with suppress(errors.DanubeRaftError):
