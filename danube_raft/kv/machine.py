@@ -20,9 +20,9 @@ recorded, in `created_at_ms` and the audit records, and never affects a decision
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import accumulate
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from danube_raft.errors import (
     Compacted,
@@ -81,7 +81,7 @@ from danube_raft.wire.commands import (
     find_seen_revision,
     unpack_batch,
 )
-from danube_raft.wire.declarations import EmptyResult, Handlers, RemovedResult
+from danube_raft.wire.declarations import EmptyResult, Handlers, Operation, RemovedResult
 from danube_raft.wire.entry import KIND_BATCH, KIND_CONFIGURATION, NO_ORIGIN, ORIGIN_NODE_ID, Entry
 from danube_raft.wire.limits import MAX_KEY_BYTES
 from danube_raft.wire.lock_keys import is_key_collision
@@ -105,6 +105,8 @@ class Machine(ReplicatedState):
         super().__init__()
         self.applied_work = 0
         """The cost of replaying what this object has applied, in commands. It is not part of the replicated state."""
+        self.observe_write: Callable[[SessionId, int, Operation[Any]], bool] | None = None
+        """Receives each executed write that has a serial, until it returns False. It must not change the state."""
         self._origin_node_id = 0
         self._current_session_id: SessionId = NO_SESSION
         """The session of the current command."""
@@ -218,6 +220,8 @@ class Machine(ReplicatedState):
 
         if request_serial:
             self.sessions.cache_result(session, request_serial, result, self.cluster_ms)
+            if self.observe_write is not None and not self.observe_write(session, request_serial, op):
+                self.observe_write = None
         return result
 
     def is_behind_horizon(self, command: Command) -> bool:

@@ -151,3 +151,64 @@ def test_stale_token_is_attributed_to_its_user_and_host(node, caplog, cause):
     rows = [(row["host"], row["user"], row["requests"], row["errors"]) for row in report["clients"]]
     assert rows == [("10.0.0.7", "app", 3, 3)]
     assert [row["prefix"] for row in report["prefixes"]] == ["(no key)"]
+
+
+def put_keys(node, key_count):
+    call(node, "txn", (), [("put", f"/a/{number}", b"v") for number in range(key_count)])
+
+
+def list_outcomes(node, caplog):
+    for _ in range(10):
+        node.advance(20)
+        node.settle()
+    return [outcome for event in ("admin change", "large delete") for (outcome,) in logged(caplog, event, "outcome")]
+
+
+LOGGED_REQUESTS = [("user_remove", "app"), ("auth_disable",), ("quota_set", 1 << 30), ("delete_prefix", "/a/")]
+
+
+@pytest.mark.parametrize("serial", [1, 2])
+@pytest.mark.parametrize("request_fields", LOGGED_REQUESTS)
+def test_reused_serial_without_permission_is_logged_as_denial(node, caplog, request_fields, serial):
+    put_keys(node, 20)
+    key = node.add_user("app", write=("/b",))
+    call(node, "put", "/b", b"v", key=key, client_id=7, serial=2)
+    call(node, *request_fields, key=key, client_id=7, serial=serial)
+    assert not list_outcomes(node, caplog)
+    assert logged(caplog, "access denied", "user") == [("app (host)",)]
+
+
+@pytest.mark.parametrize("is_pipelined", [False, True])
+@pytest.mark.parametrize("key_count", [20, 40])
+@pytest.mark.parametrize("request_fields", LOGGED_REQUESTS)
+def test_request_that_reuses_a_serial_is_never_done(node, caplog, request_fields, key_count, is_pipelined):
+    put_keys(node, key_count)
+    for _ in range(11):
+        call(node, "put", "/b", b"v")
+    node.send_and_run("put", 1, "/b", b"v", key=ADMIN, client_id=7, serial=1)
+    if not is_pipelined:
+        node.settle()
+    call(node, *request_fields, client_id=7, serial=1)
+    delete_outcomes = ["unknown"] if is_pipelined else []
+    assert list_outcomes(node, caplog) == (delete_outcomes if "delete_prefix" in request_fields else ["duplicate"])
+
+
+def test_same_arguments_of_another_operation_are_a_duplicate(node, caplog):
+    node.send_and_run("role_add", 1, "r", key=ADMIN, client_id=7, serial=1)
+    call(node, "role_remove", "r", client_id=7, serial=1)
+    assert logged(caplog, "admin change", "op", "outcome") == [("role_add", "done"), ("role_remove", "duplicate")]
+
+
+@pytest.mark.parametrize("key_count", [20, 40])
+@pytest.mark.parametrize("request_fields", LOGGED_REQUESTS)
+def test_retry_of_an_applied_request_is_a_duplicate(node, caplog, request_fields, key_count):
+    put_keys(node, key_count)
+    for expected_outcomes in (["done"], ["done", "duplicate"]):
+        call(node, *request_fields, client_id=7, serial=1)
+        assert list_outcomes(node, caplog) == expected_outcomes
+
+
+def test_writes_are_observed_only_while_a_logged_request_is_pending(node):
+    call(node, "role_add", "r", client_id=7, serial=1)
+    call(node, "put", "/b", b"v", client_id=7, serial=2)
+    assert node.machine.observe_write is None

@@ -22,6 +22,7 @@ from danube_raft.node.handler import (
     is_from_superuser,
     unpack_caller,
 )
+from danube_raft.node.kv_server.clients.serial_uses import SerialUse
 from danube_raft.node.kv_server.clients.usage import LARGE_MESSAGE_BYTES, RequestOrigin, Usage
 from danube_raft.node.sender import Sender
 from danube_raft.wire import codec
@@ -29,6 +30,17 @@ from danube_raft.wire.client import CLIENT_ID, REPLY_RESULT, STATUS_OK, VERSION,
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.commands import ANONYMOUS, NO_SENDER
 from danube_raft.wire.declarations import OperationT
+
+
+class LoggedSender(NamedTuple):
+    """The sender of a request whose outcome is logged, and what this node knew about its serial on arrival."""
+
+    sender: Sender
+    serial_use: SerialUse | None = None
+    """None if the request is not deduplicated."""
+    was_serial_used: bool = False
+    lacked_permission: bool = False
+    """Such a request is admitted only because it may be the retry of an applied write."""
 
 
 class ClientRequest(NamedTuple):
@@ -52,7 +64,7 @@ class ClientRequest(NamedTuple):
     """The user and host for the audit records."""
     host: str = ""
     """The host of the connection, as in `FromClient`."""
-    logged_sender: Sender | None = None
+    logged_sender: LoggedSender | None = None
     """Set only if the outcome is to be logged (`request_log.py`)."""
     is_exempt: bool = False
     """Whether it counts towards no `QueueLimit`, because another limit bounds it (`long_polls.py`)."""
