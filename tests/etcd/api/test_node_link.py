@@ -12,7 +12,7 @@ from danube_raft.config import Config
 from danube_raft.errors import Overloaded, Uncertain
 from danube_raft.etcd.api.flow import backlog, node_link, node_socket, send_queue
 from danube_raft.etcd.api.flow.reply_decoder import ReplyDecoder
-from danube_raft.node.handler import FromClient
+from danube_raft.node.handler import Credentials, FromClient, pack_caller
 from danube_raft.node.transport.client_port import split_by_caller
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
@@ -272,3 +272,20 @@ def test_shared_watch_frame_is_decoded_once(count, is_one_host):
     received = [reply for body in ([b"".join(frames)] if is_one_host else frames) for reply in decoder.decode(body)]
     assert len(received) == 2 * count
     assert len({id(reply[REPLY_RESULT + 1]) for reply in received}) == 2
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MAX_PENDING_REQUESTS", 200), ("MAX_QUEUE_BYTES", 250_000)])
+async def test_user_with_many_hosts_leaves_the_reserve_to_another(address, monkeypatch, limit, value):
+    monkeypatch.setattr(node_link, limit, value)
+    with AbsentNode(address) as node:
+        for host in range(300):
+            node.put("heavy", bytes(1_000), user=pack_caller(Credentials(False, b"a.signature").pack(), b"%d" % host))
+        heavy_count = len(node.link._pending_requests)
+        assert 200 <= heavy_count <= 205
+
+        light_user = pack_caller(Credentials(False, b"b.signature").pack(), b"0")
+        for _ in range(3):
+            request_ids = [node.put("light", bytes(1_000), user=light_user) for _ in range(7)]
+            assert len(node.link._pending_requests) == heavy_count + 7
+            for request_id in request_ids:
+                node.link.cancel(request_id)

@@ -434,8 +434,9 @@ def test_large_calls_wait_in_the_port_before_any_is_lost(port, monkeypatch):
     assert light_call.outcome == "ok"
 
 
-def test_small_window_rejects_no_burst_that_fits_the_port_and_the_node(port, monkeypatch):
+def test_small_window_rejects_no_burst_that_fits_the_port_and_the_node(monkeypatch):
     monkeypatch.setattr(node_link, "MAX_QUEUE_BYTES", 500_000)
+    port = Port(monkeypatch)
     port.node.slot_count = 100
     port.link.call_queues[WRITE].window.limit = 4
     connection = Connection()
@@ -461,8 +462,9 @@ def test_small_calls_do_not_run_at_the_pace_of_large_ones(port):
     assert set(count_outcomes(calls)) == {"ok"}
 
 
-def test_full_port_rejects_new_calls_but_not_another_connection(port, monkeypatch):
+def test_full_port_rejects_new_calls_but_not_another_connection(monkeypatch):
     monkeypatch.setattr(node_link, "MAX_QUEUE_BYTES", 500_000)
+    port = Port(monkeypatch)
     port.node.slot_count = 100
     fix_write_window(port, 4)
     connection = Connection()

@@ -219,3 +219,18 @@ def test_holding_costs_a_fraction_of_opening_a_stream(server, sender):
         return count_executed_lines(lambda: server.http2.receive(data))
 
     assert count_lines("/kv/Put") < 0.5 * count_lines("/kv/Watch")
+
+
+async def test_full_queue_holds_several_calls_of_a_connection_with_few():
+    queue = CallQueue(Rejections(), lambda: (100 - queue.waiting_count, 10**9), reserve=(12, 10**9))
+    queue._remaining_starts = 0
+    counts = []
+    for _ in range(2):
+        sender = Sender()
+        http2 = Http2(bytearray().extend, lambda _: None, queue_by_path=dict.fromkeys(HELD_PATHS, queue))
+        http2.receive(PREFACE)
+        for _ in range(150):
+            http2.receive(sender.call())
+        counts.append(queue.waiting_count)
+    queue.close()
+    assert counts == [100, 104]

@@ -10,7 +10,7 @@ Invariants:
 - While the node cannot serve, the window is open. Calls that need no quorum, and redirects, must not wait for the rest.
 - A rejected call has had no effect, because it has never started.
 - A call is rejected only shortly before its deadline, after other calls were lost (`patience.py`), or at the limits
-  that it shares with the requests of `NodeLink`.
+  that it shares with the requests of `NodeLink`. Their reserve serves the connections with few waiting calls.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from danube_raft.etcd.grpc.call import Rpc, Status, encode_error
 from danube_raft.etcd.grpc.exchange import Exchange, ignore
 from danube_raft.etcd.grpc.held_requests import HeldRequest, HoldingConnection
 from danube_raft.etcd.grpc.limits import MAX_CONCURRENT_CALLS
+from danube_raft.kv.fair_share import can_use_reserve
 from danube_raft.wire.declarations import READ, WRITE
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
@@ -110,6 +111,7 @@ class WaitingCalls(OrderedDict[int, WaitingCall]):
     """The calls of a connection, by their keys."""
 
     has_reached_stream_limit = False
+    size_bytes = 0
 
 
 def _is_about_to_expire(call: WaitingCall, now: float) -> bool:
@@ -129,19 +131,25 @@ class StartedCall(Slot):
 
 
 def create_call_queues(
-    rejections: Rejections, measure_free_space: Callable[[], tuple[int, int]]
+    rejections: Rejections, measure_free_space: Callable[[], tuple[int, int]], reserve: tuple[int, int]
 ) -> dict[str, CallQueue]:
     """The queues of one port, by the kind of their calls."""
-    return {kind: CallQueue(rejections, measure_free_space) for kind in (READ, WRITE)}
+    return {kind: CallQueue(rejections, measure_free_space, reserve) for kind in (READ, WRITE)}
 
 
 class CallQueue:
     """The waiting and the started calls of one kind.
 
-    `measure_free_space` returns how many more calls, and how many more bytes, may wait in the port.
+    `measure_free_space` returns how many more calls, and how many more bytes, may wait in the port. `reserve` has the
+    calls and bytes beyond that (`kv/fair_share.py`).
     """
 
-    def __init__(self, rejections: Rejections, measure_free_space: Callable[[], tuple[int, int]]) -> None:
+    def __init__(
+        self,
+        rejections: Rejections,
+        measure_free_space: Callable[[], tuple[int, int]],
+        reserve: tuple[int, int] = (0, 0),
+    ) -> None:
         self.window = CallWindow()
         self.can_node_serve: Callable[[], bool] = lambda: True
         self.has_waiting_requests: Callable[[], bool] = lambda: False
@@ -149,6 +157,7 @@ class CallQueue:
         self._patience = Patience()
         self._rejections = rejections
         self._measure_free_space = measure_free_space
+        self._reserve_count, self._reserve_bytes = reserve
 
         self._calls_by_connection: OrderedDict[object, WaitingCalls] = OrderedDict()
         """In the order of their turns. No connection's calls are empty."""
@@ -220,7 +229,9 @@ class CallQueue:
 
         waiting_calls = self._calls_by_connection.get(connection)
         is_full = self.waiting_count >= self._max_waiting_count or self.waiting_bytes >= self._max_waiting_bytes
-        if is_full and (waiting_calls is not None or message_bytes > MAX_EXEMPT_MESSAGE_BYTES):
+        is_exempt = waiting_calls is None and message_bytes <= MAX_EXEMPT_MESSAGE_BYTES
+        size_bytes = message_bytes + CALL_OVERHEAD_BYTES * len(calls)
+        if is_full and not is_exempt and not self._fits_reserve(waiting_calls, len(calls), size_bytes):
             self._reject(list(calls.values()))
             return
 
@@ -229,8 +240,15 @@ class CallQueue:
             waiting_calls = self._calls_by_connection[connection] = WaitingCalls()
             self._connections_below_share[connection] = None
         waiting_calls.update(calls)
+        waiting_calls.size_bytes += size_bytes
         self.waiting_count += len(calls)
-        self.waiting_bytes += message_bytes + CALL_OVERHEAD_BYTES * len(calls)
+        self.waiting_bytes += size_bytes
+
+    def _fits_reserve(self, waiting_calls: WaitingCalls | None, count: int, size_bytes: int) -> bool:
+        held_count, held_bytes = (0, 0) if waiting_calls is None else (len(waiting_calls), waiting_calls.size_bytes)
+        free_count = self._max_waiting_count + self._reserve_count - self.waiting_count
+        free_bytes = self._max_waiting_bytes + self._reserve_bytes - self.waiting_bytes
+        return can_use_reserve(free_count, held_count, count) and can_use_reserve(free_bytes, held_bytes, size_bytes)
 
     def _update_limits(self) -> None:
         free_count, free_bytes = self._measure_free_space()
@@ -257,6 +275,7 @@ class CallQueue:
             size_bytes += call.message_bytes
         self.waiting_count -= len(removed_calls)
         self.waiting_bytes -= size_bytes
+        calls.size_bytes -= size_bytes
         if not calls:
             del self._calls_by_connection[connection]
             self._connections_below_share.pop(connection, None)

@@ -9,7 +9,8 @@ Each request gets exactly one response: the node's, or Uncertain if the connecti
 A watch gets all of its frames, and `CONNECTION_LOST_REPLY` after a lost connection so that it can restart.
 
 While the node is down or not reading, requests are queued here and not in ZeroMQ. This gives the queue a limit, beyond
-which requests fail with Overloaded, and ensures that a request that has timed out or was cancelled is never sent.
+which requests fail with Overloaded, and ensures that a request that has timed out or was cancelled is never sent. The
+limit has a reserve for users with few requests (`kv/fair_share.py`).
 
 `client_id` names the connection that a request is charged to wherever it waits: in the backlog, in the node's read
 queue, and with a large reply in `reply_queue.py`. Replies to requests without it are delivered in the node's order.
@@ -23,8 +24,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections.abc import Iterable
-from functools import partial
+from collections.abc import Hashable, Iterable
+from functools import lru_cache, partial
 from time import monotonic
 from typing import Any, Final
 
@@ -47,6 +48,8 @@ from danube_raft.etcd.api.flow.reply_decoder import ReplyDecoder, read_request_i
 from danube_raft.etcd.api.flow.reply_queue import ReplyQueue
 from danube_raft.etcd.api.flow.send_queue import SendQueue, pack_frame
 from danube_raft.etcd.api.flow.turns import create_lanes
+from danube_raft.kv.fair_share import RESERVE_DIVISOR, RequestHoldings
+from danube_raft.node.handler import Credentials, unpack_caller
 from danube_raft.node.system.host import cpu_times
 from danube_raft.wire import codec
 from danube_raft.wire.client import CLIENT_ID, LINEARIZABLE, REPLY_RESULT, TIMEOUT_MS, VERSION, WireReply
@@ -103,6 +106,19 @@ def _deduct_queue_time(frame: list[PendingRequest]) -> list[PendingRequest]:
     return live_requests
 
 
+@lru_cache(maxsize=1_000)
+def _read_credential(user: bytes) -> bytes:
+    """Return the part of the token or certificate that is the same for all hosts of a user. Empty if there is none."""
+    packed_credentials, _ = unpack_caller((b"", user, b""))
+    credentials = Credentials.unpack(packed_credentials)
+    return credentials.token.partition(b".")[0] or credentials.name
+
+
+def _find_holder(user: bytes, client_id: int | None) -> Hashable:
+    """Return the identity that holds a request: its user, or without credentials its connection or host."""
+    return _read_credential(user) or client_id or user
+
+
 class NodeLink:
     """Sends requests and delivers the responses to callbacks."""
 
@@ -115,7 +131,8 @@ class NodeLink:
 
         self.config = config
         self.rejections = Rejections()
-        self.call_queues = create_call_queues(self.rejections, self._measure_free_space)
+        reserve = MAX_PENDING_REQUESTS // RESERVE_DIVISOR, MAX_QUEUE_BYTES // RESERVE_DIVISOR
+        self.call_queues = create_call_queues(self.rejections, self._measure_free_space, reserve)
         """Where unary calls wait before they use this link."""
         self.lanes = create_lanes()
         """Where large reads wait before they use this link."""
@@ -124,6 +141,8 @@ class NodeLink:
         self._request_ids = itertools.count(1)
         self._pending_requests: dict[int, PendingRequest] = {}
         """In the order of their IDs."""
+        self._holdings: RequestHoldings | None = None
+        """The pending requests by holder. They are tracked only near the limit."""
         self._last_swept_id = 0
         self._watches: dict[int, ReplyCallback] = {}
         self._reply_queue = ReplyQueue(self._dispatch_deferred_reply)
@@ -166,10 +185,6 @@ class NodeLink:
         With `call_deadline`, a monotonic time, a wait in the backlog counts against that instead of `timeout_ms`.
         """
         request_id = next(self._request_ids)
-        # The process's own few requests have no user. They bypass the limit, or overload would look like leader loss.
-        if user and (len(self._pending_requests) >= MAX_PENDING_REQUESTS or self._queued_bytes >= MAX_QUEUE_BYTES):
-            self._loop.call_soon(_invoke_reply_callback, callback, OVERLOADED_REPLY)
-            return request_id
 
         # A client ID needs a serial, which the node ignores in a read, but would use to deduplicate a write.
         if client_id and op in _READ_OPERATIONS:
@@ -188,6 +203,14 @@ class NodeLink:
 
         deadline = monotonic() + min(timeout_ms, MAX_REQUEST_DURATION_MS) / 1_000
         size = len(packed) + REQUEST_OVERHEAD_BYTES
+        is_full = len(self._pending_requests) >= MAX_PENDING_REQUESTS or self._queued_bytes >= MAX_QUEUE_BYTES
+        # The process's own few requests have no user. They bypass the limit, or overload would look like leader loss.
+        if user and is_full and not self._fits_reserve(user, client_id, size):
+            self._loop.call_soon(_invoke_reply_callback, callback, OVERLOADED_REPLY)
+            return request_id
+
+        if self._holdings is not None:
+            self._holdings.add(_find_holder(user, client_id), size)
         request = PendingRequest(
             request_id, user, fields, packed, size, callback, deadline, client_id, call_deadline, slot
         )
@@ -208,6 +231,14 @@ class NodeLink:
         elif batcher.timer is None:
             batcher.timer = self._loop.call_later(batcher.window.closes_at - monotonic(), self._send_batch, batcher)
         return request_id
+
+    def _fits_reserve(self, user: bytes, client_id: int | None, size: int) -> bool:
+        if self._holdings is None:
+            self._holdings = RequestHoldings(MAX_PENDING_REQUESTS, MAX_QUEUE_BYTES)
+            for request in self._pending_requests.values():
+                self._holdings.add(_find_holder(request.user, request.client_id), request.size_bytes)
+        holder = _find_holder(user, client_id)
+        return self._holdings.has_room(holder, size, len(self._pending_requests), self._queued_bytes)
 
     def _measure_free_space(self) -> tuple[int, int]:
         """Return how many more calls, and how many more bytes, may wait in `call_queues`."""
@@ -248,6 +279,8 @@ class NodeLink:
 
     def _finish(self, request: PendingRequest, reply: WireReply) -> None:
         del self._pending_requests[request.id]
+        if self._holdings is not None:
+            self._holdings.remove(_find_holder(request.user, request.client_id), request.size_bytes)
         if request.queue is not None:
             self._move(request, None)
         if request.timer is not None:
@@ -309,7 +342,7 @@ class NodeLink:
         """Start a watch and return its ID. `callback` receives its responses until `remove_watch` is called."""
         request_id = next(self._request_ids)
         self._watches[request_id] = callback
-        if self._queued_bytes >= MAX_QUEUE_BYTES:
+        if self._queued_bytes >= MAX_QUEUE_BYTES and not self._fits_reserve(user, None, REQUEST_OVERHEAD_BYTES):
             self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._fail_watch, request_id)
         else:
             self._enqueue_watch_request(user, op, request_id, arguments)
@@ -438,6 +471,8 @@ class NodeLink:
         request.set_timer(self._loop.call_later(max(0, wait_s), self.abandon, request.id))
 
     def _sweep_timeouts(self) -> None:
+        if 2 * len(self._pending_requests) < MAX_PENDING_REQUESTS and 2 * self._queued_bytes < MAX_QUEUE_BYTES:
+            self._holdings = None
         for request in reversed(self._pending_requests.values()):
             if request.id <= self._last_swept_id:
                 break

@@ -1,19 +1,24 @@
 """Bounded queues of client requests.
 
-A `QueueLimit` bounds one or more queues, in total and per owner. `PendingRequests` is the queue of most services: its
-requests wait for an event or for their deadline. The storage quota is unrelated, and is in `quota.py`.
+A `QueueLimit` bounds one or more queues, in total and per owner, which is an access key or a connection. A user with
+several keys can therefore fill it, and its reserve then serves the other users (`kv/fair_share.py`).
+
+`PendingRequests` is the queue of most services: its requests wait for an event or for their deadline. The storage quota
+is unrelated, and is in `quota.py`.
 """
 
 from __future__ import annotations
 
 import heapq
 import itertools
-from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+from operator import attrgetter
 from typing import Generic, Protocol, TypeVar
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import Overloaded
+from danube_raft.kv.fair_share import RequestHoldings
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.wire.commands import ANONYMOUS
 
@@ -49,15 +54,17 @@ class QueueLimit:
     def __init__(self, config: Config, noun: str, *queues: RequestQueue) -> None:
         self.queues = list(queues)
         self._overloaded_message = f"{{}} {noun} are already pending; retry shortly"
-        self._max_commands = config.waiting_max_commands
+        self.max_commands = config.waiting_max_commands
         self._max_bytes = (
             config.waiting_max_bytes + OWNER_SHARE_DIVISOR * LARGEST_REQUESTS_PER_OWNER * config.added_request_bytes
         )
-        self.max_commands_per_owner = self._max_commands // OWNER_SHARE_DIVISOR
+        self.max_commands_per_owner = self.max_commands // OWNER_SHARE_DIVISOR
         """One owner's share in requests. `bytes` is its share in bytes."""
         self.max_bytes_per_owner = self._max_bytes // OWNER_SHARE_DIVISOR
         self.usage_by_owner: dict[str | bytes, tuple[int, int]] | None = None
         """Request count and bytes per owner, or None while they are not tracked."""
+        self._holdings: RequestHoldings | None = None
+        """The same per user. They are tracked from when the queues are full, for as long as the owners are."""
 
     def check(self, request: ClientRequest, reserve: bool = True) -> None:
         """Raise Overloaded unless the request may be queued. `reserve` means that the caller queues it immediately."""
@@ -73,42 +80,62 @@ class QueueLimit:
             if self._fits_owner_limit(pending_count, total_bytes):
                 return
             self.usage_by_owner = {}
-            for pending_request in itertools.chain.from_iterable(queue.waiters() for queue in self.queues):
-                self._add_to_owner_usage(self.usage_by_owner, pending_request)
+            self._holdings = None
+            for pending_request in self._iter_counted_requests():
+                self._add_usage(self.usage_by_owner, pending_request)
 
         owner_request_count, owner_bytes = self.usage_by_owner.get(request.owner, (0, 0))
         # A few owners can exhaust the limit together, so an owner's first request is still admitted if it is small.
-        is_full = pending_count >= self._max_commands or total_bytes > self._max_bytes
+        is_full = pending_count >= self.max_commands or total_bytes > self._max_bytes
         may_exceed_limit = request.size <= MAX_EXEMPT_REQUEST_BYTES and (
             not owner_request_count or request.key == ANONYMOUS
         )
-        if is_full and not may_exceed_limit:
+        if is_full and not may_exceed_limit and not self._fits_reserve(request, pending_count, total_bytes):
             raise Overloaded(self._overloaded_message.format(pending_count))
         # The per-owner limit does not apply to an owner's first request, however large it is.
         if owner_request_count and not self._fits_owner_limit(owner_request_count, owner_bytes + request.size):
             raise Overloaded(self._overloaded_message.format(f"{owner_request_count} of your"))
 
         if reserve:
-            self._add_to_owner_usage(self.usage_by_owner, request)
+            self._add_usage(self.usage_by_owner, request)
+
+    def _iter_counted_requests(self) -> Iterator[ClientRequest]:
+        requests = itertools.chain.from_iterable(queue.waiters() for queue in self.queues)
+        return itertools.filterfalse(attrgetter("is_exempt"), requests)
+
+    def _fits_reserve(self, request: ClientRequest, pending_count: int, total_bytes: int) -> bool:
+        """`total_bytes` includes the request."""
+        if self._holdings is None:
+            self._holdings = RequestHoldings(self.max_commands, self._max_bytes)
+            for pending_request in self._iter_counted_requests():
+                self._holdings.add(pending_request.user, pending_request.size)
+        return self._holdings.has_room(request.user, request.size, pending_count, total_bytes - request.size)
+
+    def count_by_key(self) -> Counter[str]:
+        """Return the number of pending requests of each credential."""
+        return Counter(map(attrgetter("key"), self._iter_counted_requests()))
 
     def _fits_owner_limit(self, count: int, size: int) -> bool:
         return count < self.max_commands_per_owner and size <= self.max_bytes_per_owner
 
-    @staticmethod
-    def _add_to_owner_usage(usage_by_owner: dict[str | bytes, tuple[int, int]], request: ClientRequest) -> None:
+    def _add_usage(self, usage_by_owner: dict[str | bytes, tuple[int, int]], request: ClientRequest) -> None:
         if not request.is_exempt:
             count, size = usage_by_owner.get(request.owner, (0, 0))
             usage_by_owner[request.owner] = (count + 1, size + request.size)
+            if self._holdings is not None:
+                self._holdings.add(request.user, request.size)
 
     def reserve(self, request: ClientRequest) -> None:
         """Account for a request that enters a queue without a reservation from `check`."""
         if self.usage_by_owner is not None:
-            self._add_to_owner_usage(self.usage_by_owner, request)
+            self._add_usage(self.usage_by_owner, request)
 
     def release(self, request: ClientRequest) -> None:
         """Account for a request that has left its queue."""
         if self.usage_by_owner is None or request.is_exempt:
             return
+        if self._holdings is not None:
+            self._holdings.remove(request.user, request.size)
         count, size = self.usage_by_owner.pop(request.owner)
         if count > 1:
             self.usage_by_owner[request.owner] = (count - 1, size - request.size)
