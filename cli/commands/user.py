@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
-from danube_raft.errors import ConfigInvalid, DanubeRaftError, InvalidArgument, PermissionDenied, Rejected
+from danube_raft.errors import ConfigInvalid, DanubeRaftError, InvalidArgument, Overloaded, PermissionDenied, Rejected
 
 from ..confirmation import YesOption, confirm_changes
 from ..exit_codes import NOT_FOUND
@@ -403,9 +403,25 @@ def remove(settings: Settings, name: UserArgument) -> None:
     The user's access keys, password and tokens are rejected from then on.
     """
     with settings.store() as store:
-        if not store.remove_user(name):
+        try:
+            removed_count = store.remove_user(name)
+        except Overloaded:
+            removed_count = _remove_without_session(store, name, settings.timeout_ms)
+        if not removed_count:
             fail(f"user {name} does not exist", NOT_FOUND)
     print_line(f"removed user {name}: its access keys are now rejected")
+
+
+def _remove_without_session(store: MetadataStore, name: str, timeout_ms: int) -> int:
+    """Remove a user who may have filled the session table, which has no reserve below `features.SESSION_RESERVE`.
+
+    The request is sent only once, so it cannot be applied twice.
+    """
+    from danube_raft.wire.user_operations import UserRemoveOp
+
+    op = UserRemoveOp(name=name)
+    call = store._pool.run(store._endpoints, op.declaration.name, op.to_wire(), timeout_ms, single_attempt=True)  # noqa: SLF001
+    return UserRemoveOp.read_result(call.fields).removed_count
 
 
 @key_app.command("add")

@@ -30,6 +30,7 @@ from .replicas import check_digests, check_lag, check_learners, check_versions
 from .retention import check_history_retention
 from .space import check_alarms, check_storage_quota
 from .survey import Survey
+from .tables import check_pending_reads, check_sessions
 from .users_prefix import check_users_prefix
 from .volumes import check_volumes
 
@@ -74,6 +75,8 @@ CHECKS: dict[str, Callable[[Survey], list[Finding]]] = {
     "memory": check_memory,
     "descriptors": check_file_descriptors,
     "etcd port": check_etcd_connections,
+    "sessions": check_sessions,
+    "reads": check_pending_reads,
     "overload": check_etcd_overload,
     "clocks": check_clocks,
     "versions": check_versions,

@@ -4,21 +4,14 @@ from __future__ import annotations
 
 from danube_raft.node.system.descriptors import max_client_port_descriptors
 
-from .finding import PROBLEM, WARNING, Finding, findings_or_ok
+from .finding import Finding, findings_or_ok
 from .survey import Survey
+from .tables import check_limit, describe_top_holder
 
-WARNING_FRACTION = 0.8
-"""Using more than this fraction of a limit is a warning."""
 CONNECTION_LIMIT_ADVICE = (
     "find the client that leaks connections (`ss -tnp`), or raise the limit on open files (LimitNOFILE=), and "
     "connections_max if it is set"
 )
-
-
-def _check_limit(count: int, limit: int, text: str) -> list[Finding]:
-    if count <= WARNING_FRACTION * limit:
-        return []
-    return [Finding(PROBLEM if count >= limit else WARNING, text, CONNECTION_LIMIT_ADVICE)]
 
 
 def check_file_descriptors(survey: Survey) -> list[Finding]:
@@ -31,7 +24,8 @@ def check_file_descriptors(survey: Survey) -> list[Finding]:
         limit = max_client_port_descriptors(descriptors_max, node.diagnostics.get("connections_max", 0))
         usages.append((descriptor_count, descriptors_max))
         text = f"{node.name} has {descriptor_count:,} open file descriptors, and rejects new clients at {limit:,}"
-        findings += _check_limit(descriptor_count, limit, text)
+        text += describe_top_holder(node.diagnostics.get("connection_table"))
+        findings += check_limit(descriptor_count, limit, text, CONNECTION_LIMIT_ADVICE)
     if not usages:
         return []
     descriptor_count, descriptors_max = max(usages)
@@ -47,7 +41,8 @@ def check_etcd_connections(survey: Survey) -> list[Finding]:
             count = node.diagnostics["etcd_connections"]
             usages.append((count, limit))
             text = f"the etcd port of {node.name} has {count:,} connections, and rejects new clients at {limit:,}"
-            findings += _check_limit(count, limit, text)
+            text += describe_top_holder(node.diagnostics.get("etcd_connection_table"))
+            findings += check_limit(count, limit, text, CONNECTION_LIMIT_ADVICE)
     if not usages:
         return []
     count, limit = max(usages)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from danube_raft.errors import NewerFormat
 
-FEATURE_LEVEL = 8
+FEATURE_LEVEL = 9
 """The highest feature level that this release can apply.
 
 The cluster's current level is `Machine.feature_level`, and apply must depend only on that. `wire/features.py` lists
@@ -36,10 +36,10 @@ QUOTA_BYTES_PER_LEASE = 24
 """etcd needs at least 28 bytes: 16 for bbolt's leaf element, 8 for the ID and 4 for protobuf."""
 
 MAX_SESSIONS = 50_000
-"""Maximum number of sessions.
+"""Maximum number of sessions, without the reserve (`fair_share.py`).
 
 At the limit, a new client evicts the least recently used session if its last write is at least `MAX_WRITE_LIFETIME_MS`
-old (see `wire/limits.py`). Otherwise the new client gets Overloaded."""
+old (see `wire/limits.py`). Otherwise the new client gets Overloaded, unless its user may use the reserve."""
 
 MAX_SESSIONS_PER_ACCESS_KEY = MAX_SESSIONS // 4
 """Maximum number of sessions per access key, so that one key cannot exhaust the sessions for all other clients."""

@@ -197,8 +197,9 @@ class Machine(ReplicatedState):
                 low_water_serial = low_water_field
                 seen_revision = 0
             if request_serial:
+                users = self.users if self.feature_level >= features.SESSION_RESERVE else None
                 cached_result = self.sessions.deduplicate(
-                    session, request_serial, low_water_serial, self.cluster_ms, seen_revision
+                    session, request_serial, low_water_serial, self.cluster_ms, seen_revision, users
                 )
                 if cached_result is not None:
                     return cached_result if isinstance(session, int) else self._redact_result(cached_result, session)

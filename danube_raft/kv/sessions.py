@@ -5,6 +5,12 @@ also evicted if a new client needs its slot and none of its writes can still be 
 key may hold at most a quarter of all sessions. Beyond that, a new session is rejected until an existing one is dropped.
 A dropped session loses its results, but its duplicates are still recognized (`expired_sessions.py`).
 
+A user with four keys can fill the table. From `features.SESSION_RESERVE` on, a reserve then serves the users who hold
+few sessions (`fair_share.py`). All sessions without an access key count as those of one user, the admin. Invariants:
+
+    sessions ≤ MAX_SESSIONS + reserve
+    a session is dropped only MAX_WRITE_LIFETIME_MS or more after its last write, even if its user was removed
+
 With `low_water`, a client declares that it has received the responses for all lower serials. nil means all serials
 below this write, which suits a client that sends one request at a time. Results below the low-water mark are discarded,
 and a late duplicate of such a write gets StaleSerial. While the session exists, no result at or above it is discarded.
@@ -28,12 +34,15 @@ from __future__ import annotations
 import gc
 from collections import Counter, OrderedDict
 from collections.abc import Collection, Iterable, Iterator
+from itertools import repeat
 from typing import Final, final
 
 from danube_raft.errors import Overloaded, StaleSerial
 from danube_raft.kv import limits
 from danube_raft.kv.expired_sessions import ExpiredSessions
+from danube_raft.kv.fair_share import has_room
 from danube_raft.kv.results import RESULT_FIELDS_INDEX, Result, tuple_fields_size_bytes, without_records
+from danube_raft.kv.users import Users
 from danube_raft.wire import codec
 from danube_raft.wire import limits as shared
 from danube_raft.wire.commands import SESSION_PUBLIC_KEY, SessionId
@@ -165,11 +174,18 @@ class Sessions:
             self._drop(session_id)
 
     def deduplicate(
-        self, session_id: SessionId, serial: int, low_water: int, now_ms: int, seen_revision: int = 0
+        self,
+        session_id: SessionId,
+        serial: int,
+        low_water: int,
+        now_ms: int,
+        seen_revision: int = 0,
+        users: Users | None = None,
     ) -> Result | None:
         """Return the cached result of a write. On None, the caller must apply the write and call `cache_result`.
 
-        Raises StaleSerial if the result was discarded, and Overloaded if a session or serial limit is reached.
+        `users` is None below `features.SESSION_RESERVE`. Raises StaleSerial if the result was discarded, and Overloaded
+        if a session or serial limit is reached.
         """
         existing_session = self._by_id.get(session_id)
         if type(existing_session) is tuple and existing_session[_REQUEST_SERIAL_INDEX] < serial == low_water:
@@ -177,7 +193,7 @@ class Sessions:
             return None
 
         if existing_session is None:
-            session = self._create(session_id, serial, seen_revision, now_ms)
+            session = self._create(session_id, serial, seen_revision, now_ms, users)
         else:
             session = _to_full_session(existing_session)
             self._by_id.move_to_end(session_id)
@@ -243,7 +259,9 @@ class Sessions:
             self.cached_bytes += size
         session.results[serial] = result
 
-    def _create(self, session_id: SessionId, serial: int, seen_revision: int, now_ms: int) -> SessionState:
+    def _create(
+        self, session_id: SessionId, serial: int, seen_revision: int, now_ms: int, users: Users | None
+    ) -> SessionState:
         """Create a session for a write. An expired session continues after the serials that it has used."""
         is_reused_id = self.expired.is_reused_id(session_id, serial, seen_revision)
         low_water = 0 if is_reused_id else self.expired.next_serial(session_id)
@@ -256,20 +274,49 @@ class Sessions:
         ):
             raise Overloaded(details=SESSION_LIMIT_ERROR_DETAILS)
 
-        if len(self._by_id) >= limits.MAX_SESSIONS:
-            if now_ms < self._earliest_eviction_ms:
+        # With one eviction for each new session, the user who has filled the table would inherit the reserve's slots.
+        while len(self._by_id) >= limits.MAX_SESSIONS:
+            if self._try_evict_oldest(now_ms):
+                continue
+            if users is None or not self._fits_reserve(session_id, users):
                 raise Overloaded
-            oldest_session_id = next(iter(self._by_id))
-            self._earliest_eviction_ms = _last_used_ms(self._by_id[oldest_session_id]) + shared.MAX_WRITE_LIFETIME_MS
-            if now_ms < self._earliest_eviction_ms:
-                raise Overloaded
-            self._drop(oldest_session_id)
+            break
 
         if type(session_id) is tuple:
             self._session_count_by_access_key[session_id[SESSION_PUBLIC_KEY]] += 1
         if is_reused_id:
             self.expired.remove(session_id)
         return SessionState(now_ms, low_water)
+
+    def _try_evict_oldest(self, now_ms: int) -> bool:
+        if now_ms < self._earliest_eviction_ms:
+            return False
+        oldest_session_id = next(iter(self._by_id))
+        self._earliest_eviction_ms = _last_used_ms(self._by_id[oldest_session_id]) + shared.MAX_WRITE_LIFETIME_MS
+        if now_ms < self._earliest_eviction_ms:
+            return False
+        self._drop(oldest_session_id)
+        return True
+
+    def _fits_reserve(self, session_id: SessionId, users: Users) -> bool:
+        count_by_key = self._session_count_by_access_key
+        if isinstance(session_id, int):
+            held_count = len(self._by_id) - count_by_key.total()
+        elif keys := users.find_keys_of_same_user(session_id[SESSION_PUBLIC_KEY]):
+            held_count = sum(map(count_by_key.get, keys, repeat(0)))
+        else:
+            # The writes that a removed user still has in flight must not take the reserve.
+            return False
+        return has_room(limits.MAX_SESSIONS, len(self._by_id), held_count)
+
+    def count_recent_by_key(self, now_ms: int) -> Counter[str]:
+        """Count the sessions that cannot be evicted yet, by access key. Those without one count under ""."""
+        counts: Counter[str] = Counter()
+        for session_id, session in reversed(self._by_id.items()):
+            if now_ms >= _last_used_ms(session) + shared.MAX_WRITE_LIFETIME_MS:
+                break
+            counts["" if isinstance(session_id, int) else session_id[SESSION_PUBLIC_KEY]] += 1
+        return counts
 
     def _discard_acknowledged_results(self, session: SessionState, low_water: int) -> None:
         results = session.results

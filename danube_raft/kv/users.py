@@ -17,7 +17,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from danube_raft.errors import InvalidArgument, PermissionDenied, Unauthenticated
@@ -155,6 +155,11 @@ class Users:
     def names(self) -> list[str]:
         """The names of all users, sorted."""
         return sorted(self.by_name.keys() | self.accounts.by_name.keys())
+
+    def find_keys_of_same_user(self, public_key: str) -> Sequence[str]:
+        """Return all credentials of the user who owns `public_key`, or none if no user owns it."""
+        credential = self.by_key.get(public_key)
+        return () if credential is None else self._public_keys_by_user.get(credential.user, ())
 
     def replace(self, name: str, user: User | None) -> None:
         """Update the index after a user's record has changed. `user` is None if the record does not exist."""

@@ -32,8 +32,14 @@ from danube_raft.node.handler import (
     Handler,
 )
 from danube_raft.node.system.clocks import wall_clock_ms
-from danube_raft.node.transport.authenticator import AUTHENTICATION_FAILURE, Authenticator, ConnectionLimit
+from danube_raft.node.transport.authenticator import (
+    AUTHENTICATION_FAILURE,
+    Authenticator,
+    ConnectionLimit,
+    ConnectionReserve,
+)
 from danube_raft.node.transport.client_port import ClientPort, ConnectionCounter, InternalPort
+from danube_raft.node.transport.connection_owners import ConnectionOwners
 from danube_raft.node.transport.local_edge import EdgeAddress, LocalEdge, internal_client_address
 from danube_raft.node.transport.loop import Endpoint
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
@@ -112,6 +118,8 @@ def build_handler(
 
     handler = _build_kv_server(boot, counters, report_progress, on_state_loaded, runs_in_own_process)
     connection_limit = ConnectionLimit(boot.config.connections_max)
+    owners = ConnectionOwners()
+    handler.tables.count_connections = owners.count_by_credential
     endpoints[AUTHENTICATOR] = Authenticator(
         port_context,
         counters,
@@ -119,6 +127,7 @@ def build_handler(
         AUTHENTICATION_FAILURE,
         connection_limit,
         lambda key: handler.access.is_trusted_key(port.key_of_connection(key)),
+        ConnectionReserve(boot.config.connections_max, owners, handler.access.find_keys_of_same_user),
     )
 
     internal_port = None
@@ -126,6 +135,7 @@ def build_handler(
         internal_port = InternalPort(port_context, internal_client_address(boot.socket_dir), counters, boot.keys)
         endpoints[INTERNAL_CLIENTS] = internal_port
     port: ClientPort = ClientPort(port_context, boot.config, counters, boot.keys, internal_port)
+    port.owners = owners
     endpoints[CLIENTS] = port
     # In threads, the descriptors belong to the application.
     endpoints[ConnectionCounter.NAME] = ConnectionCounter(

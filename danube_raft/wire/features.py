@@ -87,3 +87,7 @@ EXPIRED_SESSIONS: Final = 7
 # Release 0.8.0.
 AUDIT: Final = 8
 """Each revision keeps its time, cause, user and client host (`kv/audit.py`), and batches name their senders."""
+
+# Release 0.11.0.
+SESSION_RESERVE: Final = 9
+"""A full session table has a reserve for the users who hold few sessions (`kv/sessions.py`)."""

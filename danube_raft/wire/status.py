@@ -345,6 +345,19 @@ class CertificateStatus(TypedDict, total=False):
     """Why the last reload of the certificates failed; absent if it succeeded."""
 
 
+class TableUsage(TypedDict, total=False):
+    """How full a table is that users share, and who holds most of it."""
+
+    count: int
+    """Number of entries."""
+    limit: int
+    """Number of entries at which only users who hold few get more; absent for connections."""
+    top_holder: str
+    """Who holds most entries, as `user NAME` or `host ADDRESS`; empty for the admin and for anonymous clients."""
+    top_count: int
+    """Number of entries of `top_holder`."""
+
+
 class EtcdConnections(TypedDict, total=False):
     """The connections to the etcd port."""
 
@@ -352,6 +365,8 @@ class EtcdConnections(TypedDict, total=False):
     """Number of open client connections to the etcd port."""
     etcd_connections_max: int
     """Number of connections at which the etcd port rejects new clients."""
+    etcd_connection_table: TableUsage
+    """Who holds the connections to the etcd port."""
 
 
 class EtcdRejections(TypedDict, total=False):
@@ -575,6 +590,12 @@ class NodeDiagnostics(ConsensusDiagnostics, SupervisorDiagnostics, HostDiagnosti
     """Number of keys under `/users/` that are copies of user records."""
     other_users_keys: int
     """Number of other keys under `/users/`."""
+    connection_table: TableUsage
+    """Who holds the connections to the client port."""
+    read_table: TableUsage
+    """Who holds the pending reads."""
+    session_table: TableUsage
+    """Who holds the sessions that are too recent to be evicted; absent on a node that is not the leader."""
 
 
 # ---------------------------------------------------------------- usage

@@ -167,7 +167,7 @@ class AsyncPool:
         """Send a request, and return its completed call. Raises the error of a failed request."""
         started_at = now_ms()
         loop = self.check_usable()
-        is_write = needs_deduplication_serial(op)
+        is_write = needs_deduplication_serial(op) and not single_attempt
 
         if is_write:
             window = self._write_permits

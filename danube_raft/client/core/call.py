@@ -102,9 +102,9 @@ class Attempt(NamedTuple):
 class Call:
     """One request and its attempts.
 
-    With `single_attempt`, there is a single attempt, which may take until the deadline. A nonzero `cluster_id` pins the
-    request to that cluster. For `is_idle`, see `Endpoints.select_initial_index`. With a `claim`, a write uses the
-    claim's reserved serial, and no attempt starts after the claim has become inactive.
+    With `single_attempt`, there is a single attempt, which may take until the deadline, and needs no serial. A nonzero
+    `cluster_id` pins the request to that cluster. For `is_idle`, see `Endpoints.select_initial_index`. With a `claim`,
+    a write uses the claim's reserved serial, and no attempt starts after the claim has become inactive.
     """
 
     __slots__ = (
@@ -162,6 +162,8 @@ class Call:
 
         # The request.
         traits = TRAITS_BY_OP[op]
+        if single_attempt:
+            traits = traits._replace(is_write=False)
         self._traits = traits
         self.is_write = traits.is_write
         self.is_renewal = traits.is_renewal

@@ -146,7 +146,7 @@ class Pool:
     ) -> Call:
         started_at = now_ms()
         permits = None
-        if needs_deduplication_serial(op):
+        if needs_deduplication_serial(op) and not single_attempt:
             permits = WritePermits(self.session, self._serial_waiters, claim)
             if not permits.acquire(timeout_ms):
                 raise Overloaded(SERIAL_WINDOW_FULL_MESSAGE)

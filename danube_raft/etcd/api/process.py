@@ -27,12 +27,13 @@ from danube_raft.etcd.api.service import INTERNAL_SUPERUSER, READ_BARRIER, Clien
 from danube_raft.etcd.api.sockets import listen_on_urls
 from danube_raft.etcd.api.tls import Certificates, certificate_user
 from danube_raft.etcd.grpc.exchange import RequestHandler
-from danube_raft.etcd.grpc.port import GrpcPort
+from danube_raft.etcd.grpc.port import GrpcPort, Owner
+from danube_raft.kv.fair_share import can_use_reserve
 from danube_raft.node.boot import Boot
 from danube_raft.node.condition import Condition
 from danube_raft.node.handler import ETCD, SUPERVISOR
 from danube_raft.node.system.allocation_failure import exit_if_out_of_memory
-from danube_raft.node.system.descriptors import max_etcd_connections, read_descriptor_limit
+from danube_raft.node.system.descriptors import etcd_port_reserve, max_etcd_connections, read_descriptor_limit
 from danube_raft.node.transport.local_edge import (
     LocalEdge,
     close_context,
@@ -44,7 +45,7 @@ from danube_raft.wire import features
 from danube_raft.wire.client import REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport
-from danube_raft.wire.status import EtcdStatus, NodeStatus
+from danube_raft.wire.status import EtcdStatus, NodeStatus, TableUsage
 
 RETRY_DELAY_S = 0.1
 AUTH_POLL_INTERVAL_S = 0.5
@@ -99,6 +100,12 @@ async def _run(boot: Boot, supervisor_edge: LocalEdge, selector: BoundedSelector
     await _EtcdProcess(boot, supervisor_edge, selector).run()
 
 
+def _summarize_connections(port: GrpcPort) -> TableUsage:
+    ((owner, count),) = port.count_by_owner.most_common(1) or [(Owner(), 0)]
+    holder = f"user {owner.user}" if owner.user else owner.host and f"host {owner.host}"
+    return {"count": len(port.connections), "top_holder": holder, "top_count": count}
+
+
 class _EtcdProcess:
     """Owns the port, the link to the node, and the background tasks."""
 
@@ -115,10 +122,16 @@ class _EtcdProcess:
 
         self._router = EtcdRouter(self._node_link, boot.keys is not None, metrics=MetricsFetcher(supervisor_edge).fetch)
         connections_max = max_etcd_connections(read_descriptor_limit(), boot.config.connections_max)
+        reserve = etcd_port_reserve(read_descriptor_limit(), boot.config.connections_max)
         find_user = partial(certificate_user, prefers_last=boot.config.access_policy.uses_last_common_name)
         describe_rejection = self._certificates.describe_rejection
         self._grpc_port = GrpcPort(
-            self._router.serve, connections_max, find_user, describe_rejection, queue_by_path=self._router.queue_by_path
+            self._router.serve,
+            connections_max,
+            find_user,
+            describe_rejection,
+            queue_by_path=self._router.queue_by_path,
+            fits_reserve=lambda used_count, held_count: can_use_reserve(reserve - used_count, held_count),
         )
         memory.configure_port(self._grpc_port)
         self._monitoring_port = create_monitoring_port(describe_rejection)
@@ -262,6 +275,7 @@ class _EtcdProcess:
             status: EtcdStatus = {
                 "etcd_connections": self._grpc_port.connection_count,
                 "etcd_connections_max": self._grpc_port.connections_max,
+                "etcd_connection_table": _summarize_connections(self._grpc_port),
                 **self._certificates.report,
                 **self._node_link.rejections.report(monotonic()),
             }

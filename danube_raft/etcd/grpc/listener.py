@@ -35,7 +35,7 @@ class Listener:
     """Accepts connections from its creation until `close`. Raises OSError.
 
     `get_tls_context` returns the context for a new connection, and is None without TLS. `has_capacity` returns
-    whether one more connection may be opened. With `allows_plaintext`, the first byte of each connection determines
+    whether a host may open one more connection. With `allows_plaintext`, the first byte of each connection determines
     whether it uses TLS.
     """
 
@@ -44,7 +44,7 @@ class Listener:
         bound_socket: socket.socket,
         protocol_factory: Callable[[], asyncio.Protocol],
         get_tls_context: Callable[[], ssl.SSLContext | None] | None,
-        has_capacity: Callable[[], bool],
+        has_capacity: Callable[[str], bool],
         allows_plaintext: bool,
         shard: HostShard | None = None,
     ) -> None:
@@ -58,8 +58,8 @@ class Listener:
             HandshakeOptions(queue, get_tls_context, allows_plaintext) if get_tls_context else None
         )
         self._handshake_tasks: set[asyncio.Task[None]] = set()
-        self.pending_protocols: set[asyncio.Protocol] = set()
-        """The protocols of the connections in their handshake. The owner removes each in its `connection_made`."""
+        self.pending_protocols: dict[asyncio.Protocol, str] = {}
+        """The host of each connection in its handshake. The owner removes each in its `connection_made`."""
 
         summary_format = f"%d more TLS handshakes failed in the last {FAILURE_LOG_WINDOW_S} s"
         self._log_rate_limiter = LogRateLimiter(
@@ -94,9 +94,10 @@ class Listener:
                 self._loop.call_later(ACCEPT_RETRY_DELAY_S, self._resume_accepting)
                 return
 
-            if self._has_capacity():
+            host = peer_host(peer)
+            if self._has_capacity(host):
                 protocol = self._protocol_factory()
-                self.pending_protocols.add(protocol)
+                self.pending_protocols[protocol] = host
                 self._handshake_tasks.add(self._loop.create_task(self._open_connection(connection, peer, protocol)))
             else:
                 connection.close()
@@ -113,7 +114,7 @@ class Listener:
         except OSError as error:
             log.debug("cannot set up the connection of %s: %r", peer, error)
         finally:
-            self.pending_protocols.discard(protocol)
+            self.pending_protocols.pop(protocol, None)
             self._handshake_tasks.discard(asyncio.current_task())
 
     async def _run_handshake(self, connection: socket.socket, handshake: TlsHandshake) -> str:

@@ -3,6 +3,9 @@
 The periodic check of the limits visits only active connections, so an idle connection uses no CPU time. A connection
 becomes active when it opens, receives, sends or queues data. It stays active until a check finds no buffered data, no
 running timeout and no rate limit that has yet to recover.
+
+A full port has a reserve for the owners of few connections. A connection belongs to its host, until a certificate names
+its user. Tokens do not count, because a client that is rejected only at its first call would not try another node.
 """
 
 from __future__ import annotations
@@ -11,8 +14,10 @@ import asyncio
 import logging
 import socket
 import ssl
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from operator import countOf
 from time import monotonic
 from typing import NamedTuple
 
@@ -58,6 +63,13 @@ class BufferUsage(NamedTuple):
     """Bytes buffered for responses and incomplete messages."""
 
 
+class Owner(NamedTuple):
+    """Who holds a connection: the user in its certificate, or else its host."""
+
+    user: str = ""
+    host: str = ""
+
+
 class HttpConnection(asyncio.Protocol):
     """A client connection. The output of one event-loop iteration is coalesced into one write."""
 
@@ -82,6 +94,7 @@ class HttpConnection(asyncio.Protocol):
         """Input that waits for the next iteration. The transport reads nothing while there is any."""
         self._protocol: Http1 | Http2 | None = None
 
+        self.owner = Owner()
         self.opened_at = 0.0
         self._writing_paused_at = 0.0
         self._is_writing_paused = False
@@ -93,9 +106,16 @@ class HttpConnection(asyncio.Protocol):
         self._transport = transport
         self.opened_at = self._loop.time()
         self._writing_paused_at = self.opened_at
+
+        host = peer_host(transport.get_extra_info("peername"))
+        session = transport.get_extra_info("ssl_object")
+        self._caller = Caller(self._port.certificate_user(session), host, session is not None, self._is_local)
+        self.owner = Owner(user=self._caller.user) if self._caller.user else Owner(host=host)
+        has_room = self._port.check_room(self.owner)
         self._port.add_connection(self)
+
         _configure_socket(transport.get_extra_info("socket"))
-        self._is_admitted = self._port.check_certificate(transport)
+        self._is_admitted = has_room and self._port.check_certificate(transport)
         if not self._is_admitted:
             transport.abort()
 
@@ -162,9 +182,7 @@ class HttpConnection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def _detect_protocol(self, data: bytes) -> Http1 | Http2:
-        host = peer_host(self._transport.get_extra_info("peername"))
-        session = self._transport.get_extra_info("ssl_object")
-        caller = Caller(self._port.certificate_user(session), host, session is not None, self._is_local)
+        caller = self._caller
         if data.startswith(PREFACE[:4]):
             protocol = Http2(self.write, self._serve, caller, self.write_later, self._port.queue_by_path)
             protocol.on_blocked = self._mark_active
@@ -289,12 +307,17 @@ class GrpcPort:
         *,
         evicts_idle: bool = False,
         queue_by_path: QueueByPath = NO_QUEUES,
+        fits_reserve: Callable[[int, int], bool] = lambda _used, _held: False,
     ) -> None:
         """`certificate_user` extracts the user name from a client certificate.
 
         `describe_rejection` returns why a client certificate that OpenSSL has verified is rejected, or an empty string.
         With `evicts_idle`, a full port closes its oldest idle connection in favor of a new one.
+        `fits_reserve` gets the number of connections beyond `connections_max` and the number that an owner holds, and
+        returns whether that owner may open another.
         """
+        self._fits_reserve = fits_reserve
+        self.count_by_owner: Counter[Owner] = Counter()
         self._evicts_idle = evicts_idle
         self._describe_rejection = describe_rejection
         self._serve = serve
@@ -338,15 +361,28 @@ class GrpcPort:
         """The connections that count against `connections_max`, including those in their TLS handshake."""
         return len(self.connections) + sum(len(listener.pending_protocols) for listener in self._listeners)
 
+    def check_room(self, owner: Owner) -> bool:
+        """Whether a connection that has completed its handshake may stay. The listener could check only its host."""
+        excess_count = len(self.connections) - self.connections_max
+        has_room = excess_count < 0 or not owner.user or self._fits_reserve(excess_count, self.count_by_owner[owner])
+        if not has_room:
+            self._rejected_connection_count += 1
+        return has_room
+
     def add_connection(self, connection: HttpConnection) -> None:
         """Register a connection that has completed its handshake."""
+        self.count_by_owner[connection.owner] += 1
         self.connections.add(connection)
         self.active_connections.add(connection)
         for listener in self._listeners:
-            listener.pending_protocols.discard(connection)
+            listener.pending_protocols.pop(connection, None)
 
     def remove_connection(self, connection: HttpConnection) -> None:
         """Unregister a closed connection."""
+        if connection in self.connections:
+            self.count_by_owner[connection.owner] -= 1
+            if not self.count_by_owner[connection.owner]:
+                del self.count_by_owner[connection.owner]
         self.connections.discard(connection)
         self.active_connections.discard(connection)
 
@@ -368,13 +404,18 @@ class GrpcPort:
             oldest.abort()
             self.remove_connection(oldest)
 
-    def _has_capacity(self) -> bool:
+    def _has_capacity(self, host: str) -> bool:
         if self._evicts_idle and self.connection_count >= self.connections_max:
             self._evict_idle_connection()
-        has_capacity = self.connection_count < self.connections_max
+        excess_count = self.connection_count - self.connections_max
+        has_capacity = excess_count < 0 or self._fits_reserve(excess_count, self._count_held_by_host(host))
         if not has_capacity:
             self._rejected_connection_count += 1
         return has_capacity
+
+    def _count_held_by_host(self, host: str) -> int:
+        handshake_count = sum(countOf(listener.pending_protocols.values(), host) for listener in self._listeners)
+        return self.count_by_owner[Owner(host=host)] + handshake_count
 
     def flush_at_iteration_end(self, connection: HttpConnection) -> None:
         """Flush a connection at the end of this event-loop iteration. One callback serves all connections."""

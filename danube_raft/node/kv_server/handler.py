@@ -68,6 +68,7 @@ from danube_raft.node.kv_server.data.watches import WatchService
 from danube_raft.node.kv_server.data.writes import WriteService
 from danube_raft.node.kv_server.reports.member_reports import MemberReportService
 from danube_raft.node.kv_server.reports.status import StatusService
+from danube_raft.node.kv_server.reports.tables import TableReporter
 from danube_raft.node.kv_server.reports.usage_service import UsageService
 from danube_raft.node.kv_server.routes import build_routes
 from danube_raft.node.kv_server.service import Replica, Service
@@ -173,7 +174,10 @@ class KvServer(Handler):
         self._polls = LongPollService(replica, read_queue, self.reads, self.watches, self._memory.spare_bytes)
         self._dropped_replies = DroppedReplies(replica, self._is_stream)
 
-        self._status_service = StatusService(replica, boot.pid, self.report, self.access, self._memory, host)
+        self.tables = TableReporter(replica, self.access, read_queue.limit)
+        self._status_service = StatusService(
+            replica, boot.pid, self.report, self.access, self._memory, host, self.tables
+        )
         self._usage_service = UsageService(replica, read_queue, self.access, self.watches, self._polls, host)
         self._level_raiser = LevelRaiser(replica, self.writes)
         level_confirmation = LevelConfirmation(replica, self.writes)

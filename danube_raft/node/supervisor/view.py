@@ -246,6 +246,8 @@ class NodeView:
             ):
                 if count_name in report:
                     status[count_name] = report[count_name]
+            if "etcd_connection_table" in report:
+                status["etcd_connection_table"] = report["etcd_connection_table"]
             if "etcd_busiest_host" in report:
                 status["etcd_busiest_host"] = report["etcd_busiest_host"]
         return status

@@ -28,13 +28,16 @@ import zmq
 from zmq.utils import z85
 
 from danube_raft.errors import Fatal
+from danube_raft.kv.fair_share import can_use_reserve
 from danube_raft.log_rate_limiter import LogRateLimiter
 from danube_raft.node.system.clocks import monotonic_ms
 from danube_raft.node.system.descriptors import (
+    client_port_reserve,
     count_open_descriptors,
     max_client_port_descriptors,
     read_descriptor_limit,
 )
+from danube_raft.node.transport.connection_owners import ConnectionOwners
 from danube_raft.wire.address import split_host_port
 from danube_raft.wire.credentials import JOINING_NODE_KEY_LABEL, ClusterKey, NodeKeys, derive_secret, public_key
 
@@ -140,12 +143,36 @@ class ConnectionLimit:
         return True
 
 
+class ConnectionReserve:
+    """The connections beyond the `ConnectionLimit`, for users who hold few (`kv/fair_share.py`).
+
+    `find_keys_of_same_user` returns all public keys of the user who owns a key. Without a cluster key, each host counts
+    as a user.
+    """
+
+    def __init__(
+        self, connections_max: int, owners: ConnectionOwners, find_keys_of_same_user: Callable[[str], Sequence[str]]
+    ) -> None:
+        descriptor_limit = read_descriptor_limit()
+        self._limit = max_client_port_descriptors(descriptor_limit, connections_max)
+        self._size = client_port_reserve(descriptor_limit, connections_max)
+        self.owners = owners
+        self._find_keys_of_same_user = find_keys_of_same_user
+
+    def has_room(self, credential: str) -> bool:
+        """Whether a full port may admit one more connection with this public key or host."""
+        held_count = self.owners.count_held(self._find_keys_of_same_user(credential) or (credential,))
+        # Rejected clients keep retrying, so their handshakes must not count against the reserve.
+        used_count = max(0, self.owners.count_admitted() - self._limit)
+        return can_use_reserve(self._size - used_count, held_count)
+
+
 class Authenticator:
     """Authenticates connections to the only port of this context. As a loop endpoint, it yields no handler messages.
 
     `is_known_key` checks a client's public key ("" without a cluster key). `rejection_status` is the ZAP status for an
     unknown key. If `limit` is given, clients for which `is_trusted_key` is false are rejected while the port is at its
-    connection limit.
+    connection limit, unless `reserve` has room for them.
     """
 
     def __init__(
@@ -156,6 +183,7 @@ class Authenticator:
         rejection_status: bytes = TEMPORARY_ERROR,
         limit: ConnectionLimit | None = None,
         is_trusted_key: Callable[[str], bool] = lambda _: False,
+        reserve: ConnectionReserve | None = None,
     ) -> None:
         self.socket: zmq.Socket[bytes] = context.socket(zmq.REP)
         self.socket.linger = 0
@@ -164,6 +192,7 @@ class Authenticator:
         self._is_known_key = is_known_key
         self._rejection_status = rejection_status
         self._limit = limit
+        self._reserve = reserve
         self._is_trusted_key = is_trusted_key
         self._unlogged_rejections = 0
         self._log_rate_limiter = LogRateLimiter(log, max_lines=1, window_ms=REJECTION_LOG_INTERVAL_MS)
@@ -188,7 +217,13 @@ class Authenticator:
             startup_note = ", which is normal while nodes start" if self._rejection_status == TEMPORARY_ERROR else ""
             self._record_rejection(address, f"its public key is unknown to this node{startup_note}", now)
             return self._rejection_status
-        if self._limit is None or self._is_trusted_key(public_key) or self._limit.try_reserve(now):
+
+        reserve = self._reserve
+        credential = public_key or address.removeprefix("::ffff:")
+        is_within_limit = self._limit is None or self._is_trusted_key(public_key) or self._limit.try_reserve(now)
+        if is_within_limit or (reserve is not None and reserve.has_room(credential)):
+            if reserve is not None:
+                reserve.owners.record_admitted(credential)
             return SUCCESS
         self._record_rejection(address, "the limit connections_max has been reached", now)
         return TEMPORARY_ERROR

@@ -47,6 +47,7 @@ from danube_raft.node.system.clocks import monotonic_ms
 from danube_raft.node.system.descriptors import max_client_port_connections, read_descriptor_limit
 from danube_raft.node.system.host import UNIX_PEER_HOST
 from danube_raft.node.transport.authenticator import INTERNAL_ZAP_DOMAIN, require_authentication
+from danube_raft.node.transport.connection_owners import ConnectionOwners
 from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD_MASK, bind_or_connect
 from danube_raft.storage.files import make_private
 from danube_raft.wire import codec
@@ -212,6 +213,8 @@ class _RequestRouter(ABC):
         """The public key for a connection without CURVE, which only `client_listen = local` accepts."""
         self._tcp_endpoint = ""
         """Empty until the port listens, and for a Unix socket."""
+        self.owners = ConnectionOwners()
+        """Empty unless a `ConnectionCounter` watches the socket."""
         self._counters = counters
         self._has_cluster_key = keys is not None
         self._queue_drained_at = 0
@@ -240,6 +243,10 @@ class _RequestRouter(ABC):
         is_req_socket = len(envelope) > 1 and _is_from_req_socket(last_frame)
         host = _read_peer_host(last_frame) if self._tcp_endpoint else UNIX_PEER_HOST
         descriptor = last_frame.get(_SOURCE_FD_OPTION)
+        credential = public_key or host
+        credentials = self.owners.credential_by_descriptor
+        if descriptor in credentials and credentials[descriptor] != credential:
+            self.owners.record_message(descriptor, credential)
         return (
             codec.new_tuple(FromClient, (tuple(envelope), last_frame.buffer, key, descriptor, is_req_socket, host)),
         )
@@ -462,7 +469,6 @@ class ConnectionCounter:
             port.socket.monitor, "inproc://connections", zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED
         )
         self.socket.connect("inproc://connections")
-        self._open_descriptors: set[int] = set()
         self._counters = counters
         counters[self.NAME] = 0
 
@@ -473,18 +479,21 @@ class ConnectionCounter:
             return None
 
         event, descriptor = self._MONITOR_EVENT_FORMAT.unpack(event_frame)
+        owners = self._port.owners
+        open_descriptors = owners.credential_by_descriptor
         if event == zmq.EVENT_ACCEPTED:
-            if self._closes_excess and len(self._open_descriptors) >= self._port.max_connections:
+            if self._closes_excess and len(open_descriptors) >= self._port.max_connections:
                 self._counters["connections_refused"] += 1
                 _shut_down_connection(descriptor, os.fsdecode(endpoint_frame))
             else:
-                self._open_descriptors.add(descriptor)
+                owners.record_opened(descriptor)
         elif event == zmq.EVENT_CLOSED:
             # The port has closed, and with it all its connections.
-            self._open_descriptors.clear()
+            for open_descriptor in list(open_descriptors):
+                owners.record_closed(open_descriptor)
         else:
-            self._open_descriptors.discard(descriptor)
-        self._counters[self.NAME] = len(self._open_descriptors)
+            owners.record_closed(descriptor)
+        self._counters[self.NAME] = len(open_descriptors)
         return ()
 
     def send(self, messages: list[Any]) -> list[Any]:

@@ -60,6 +60,16 @@ def problems_and_warnings(survey):
     return [finding for finding in checks.run_checks(survey) if finding.level in (checks.PROBLEM, checks.WARNING)]
 
 
+@pytest.mark.parametrize(("table", "check"), [("session_table", "sessions"), ("read_table", "reads")])
+@pytest.mark.parametrize(("count", "level"), [(9_000, checks.WARNING), (10_000, checks.PROBLEM)])
+def test_full_table_is_reported_with_its_largest_holder(healthy_survey, table, check, count, level):
+    usage = {"count": count, "limit": 10_000, "top_holder": "user a", "top_count": 8_000}
+    healthy_survey.leader.diagnostics[table] = usage
+    (finding,) = problems_and_warnings(healthy_survey)
+    assert (finding.check, finding.level) == (check, level)
+    assert finding.text.endswith("user a holds 8,000")
+
+
 @pytest.mark.parametrize(("store_mib", "advises_quota"), [(10, True), (150, False)])
 def test_oversized_quota_is_reported_once_with_safe_advice(healthy_survey, store_mib, advises_quota):
     for node, limit_mib in zip(healthy_survey.nodes, (500, 400, 500), strict=True):

@@ -80,7 +80,7 @@ VALUES = {
     "Frame": [CONFIG.client_frame_max_bytes],
     "Requests in a frame": [CONFIG.body_max_requests],
     "Pending requests": [CONFIG.waiting_max_commands, CONFIG.waiting_max_bytes],
-    "Pending requests of one user": [NODE_QUEUE.max_commands_per_owner, NODE_QUEUE.max_bytes_per_owner],
+    "Pending requests of one access key": [NODE_QUEUE.max_commands_per_owner, NODE_QUEUE.max_bytes_per_owner],
     "Time that a node works on a request": [limits.MAX_REQUEST_DURATION_MS / 1_000],
     "Page": [CONFIG.page_max_records, CONFIG.page_max_bytes],
     "Page of leases": [kv_limits.LEASE_PAGE_SIZE],

@@ -13,7 +13,12 @@ import zmq
 from danube_raft.config import Config
 from danube_raft.errors import Fatal
 from danube_raft.node.handler import OpenPort
-from danube_raft.node.system.descriptors import max_client_port_connections, max_client_port_descriptors
+from danube_raft.node.system.descriptors import (
+    client_port_reserve,
+    etcd_port_reserve,
+    max_client_port_connections,
+    max_client_port_descriptors,
+)
 from danube_raft.node.transport import authenticator
 from danube_raft.node.transport.authenticator import (
     AUTHENTICATION_FAILURE,
@@ -193,6 +198,15 @@ def test_port_without_cluster_key_accepts_all_up_to_connection_limit():
 @pytest.mark.parametrize(("limit", "for_clients", "for_admins"), [(1_024, 512, 768), (16_384, 14_336, 15_360)])
 def test_default_limit_leaves_bounded_headroom(limit, for_clients, for_admins):
     assert (max_client_port_descriptors(limit, 0), max_client_port_connections(limit, 0)) == (for_clients, for_admins)
+
+
+@pytest.mark.parametrize(
+    ("limit", "connections_max", "client_port", "etcd_port"),
+    [(1_024, 0, 64, 48), (16_384, 0, 512, 48), (16_384, 1_000, 125, 125), (200, 0, 0, 12)],
+)
+def test_reserves_leave_descriptors_for_admins_and_the_node(limit, connections_max, client_port, etcd_port):
+    assert client_port_reserve(limit, connections_max) == client_port
+    assert etcd_port_reserve(limit, connections_max) == etcd_port
 
 
 def test_connection_limit_counts_open_descriptors():

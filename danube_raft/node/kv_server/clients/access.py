@@ -19,7 +19,7 @@ returns NoLeader in place of an authentication or permission error, so that the 
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
 from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unauthenticated
@@ -209,6 +209,18 @@ class Access(Service):
     def find_user(request: ClientRequest) -> Hashable:
         """Return the identity that takes turns and holds shares (`ClientRequest.user`)."""
         return request.user
+
+    def find_keys_of_same_user(self, key: str) -> Sequence[str]:
+        """Return all credentials of the user who owns `key`, or none if no user owns it."""
+        return self._replica.machine.users.find_keys_of_same_user(key)
+
+    def find_user_name(self, key: str) -> str:
+        """Return the user who owns or has owned `key`. Empty for admins, members and unknown keys."""
+        users = self._replica.machine.users
+        if key_owner := users.by_key.get(key):
+            return key_owner.user
+        user, _ = users.former_owners.get(key, ("", ""))
+        return user
 
     def _is_member(self, key: str) -> bool:
         configuration = self._replica.machine.configuration

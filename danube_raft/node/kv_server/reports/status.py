@@ -13,6 +13,7 @@ from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.clients.requests import ClientRequest
+from danube_raft.node.kv_server.reports.tables import TableReporter
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.system.host import Host
 from danube_raft.version import __version__, describe_interpreter
@@ -74,10 +75,12 @@ class StatusService(Service):
         access: Access,
         memory: MemoryMonitor,
         host: Host,
+        tables: TableReporter,
     ) -> None:
         self.supervisor_diagnostics: SupervisorDiagnostics = {}
         self._memory = memory
         self._host = host
+        self._tables = tables
         self._activity_samples = Samples()
         self._totals_at_last_sample = (0, 0)
         """Request and error totals at the last sample."""
@@ -132,6 +135,7 @@ class StatusService(Service):
             **self.supervisor_diagnostics,
             **self._host.facts(),
             **self._access.report_public_keys(),
+            **self._tables.report(now),
             **self._count_keys_under_users_prefix(),
             "memory_left_bytes": memory_limit.free_bytes if memory_limit else None,
             "connections_max": self._replica.config.connections_max,
