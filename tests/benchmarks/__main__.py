@@ -6,6 +6,7 @@
     scripts/bench bursts                   bursts that the release serves are still served; has its own --help
     scripts/bench cpu-cost                 CPU time of Kubernetes' requests and of a start, on one node and one etcd
     scripts/bench fleet                    thousands of idle clients, which all return at once; has its own --help
+    scripts/bench heavy-user               the heaviest form of every operation beside a light user; has its own --help
     scripts/bench idle-memory              the memory of an empty, idle member of danube-raft and of etcd
     scripts/bench memory-limit             a store that fills a memory cgroup survives snapshots, digests and installs
     scripts/bench neighbors                latency and leases of light clients beside a heavy one, and on etcd
@@ -43,6 +44,7 @@ from tests.benchmarks.danube_cluster import DanubeCluster
 from tests.benchmarks.etcd_cluster import EtcdCluster
 from tests.benchmarks.fleet import command as fleet
 from tests.benchmarks.guarantees import GuaranteeViolation
+from tests.benchmarks.heavy_user import command as heavy_user
 from tests.benchmarks.idle_memory import idle_memory
 from tests.benchmarks.large_store import SHAPES
 from tests.benchmarks.neighbors import MIXES, neighbors
@@ -89,6 +91,7 @@ def _build_parser() -> argparse.ArgumentParser:
             Scenarios that run only if named: {", ".join(NAMED_SCENARIOS)}.
             With --compare: {", ".join(comparison.CASES)}.
             For thousands of clients, see scripts/bench fleet --help.
+            For a user who sends the heaviest form of each operation, see scripts/bench heavy-user --help.
             For slow disks, links and CPUs, see scripts/bench sick-node --help.""",
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help="what to measure (default: the main cases)")
@@ -202,6 +205,8 @@ def main() -> int:
         return bursts.main(sys.argv[2:])
     if sys.argv[1:2] == ["fleet"]:
         return fleet.main(sys.argv[2:])
+    if sys.argv[1:2] == ["heavy-user"]:
+        return heavy_user.main(sys.argv[2:])
     parser = _build_parser()
     options = parser.parse_args()
     if options.rounds is None:
