@@ -595,7 +595,7 @@ class NodeDiagnostics(ConsensusDiagnostics, SupervisorDiagnostics, HostDiagnosti
     read_table: TableUsage
     """Who holds the pending reads."""
     session_table: TableUsage
-    """Who holds the sessions that are too recent to be evicted; absent on a node that is not the leader."""
+    """Who holds the sessions that are too recent to be evicted; only from a leader whose table is nearly full."""
 
 
 # ---------------------------------------------------------------- usage

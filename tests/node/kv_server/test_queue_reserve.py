@@ -52,7 +52,8 @@ def test_diagnostics_name_the_user_of_the_pending_reads(server):
     assert server.kv.tables.report(server.now)["read_table"] == expected
 
 
-def test_diagnostics_count_the_recent_sessions_of_a_removed_user(server):
+def test_diagnostics_count_the_recent_sessions_of_a_removed_user(server, monkeypatch):
+    monkeypatch.setattr(limits, "MAX_SESSIONS", 6)
     for key in HEAVY_KEYS:
         server.send_and_run("put", 1, "/a", b"", key=key, client_id=1, serial=1)
         server.settle()

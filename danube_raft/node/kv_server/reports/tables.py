@@ -11,6 +11,9 @@ from danube_raft.node.kv_server.clients.queues import QueueLimit
 from danube_raft.node.kv_server.service import Replica
 from danube_raft.wire.status import NodeDiagnostics, TableUsage
 
+MIN_REPORTED_SESSION_FRACTION = 0.75
+"""An emptier session table is not reported, because the count visits every recent session."""
+
 
 class TableReporter:
     """Counts the entries of each table by user, for `diagnostics`."""
@@ -39,8 +42,9 @@ class TableReporter:
 
         # Only the leader knows the cluster time of an idle store.
         role = self._replica.role
-        if role.leader_id == self._replica.identity.node_id:
-            machine = self._replica.machine
+        machine = self._replica.machine
+        is_nearly_full = len(machine.sessions) > MIN_REPORTED_SESSION_FRACTION * limits.MAX_SESSIONS
+        if is_nearly_full and role.leader_id == self._replica.identity.node_id:
             cluster_ms = max(machine.cluster_ms, role.time_base_ms + now - role.time_at_ms)
             sessions = self._summarize_by_user(machine.sessions.count_recent_by_key(cluster_ms))
             diagnostics["session_table"] = {**sessions, "limit": limits.MAX_SESSIONS}
