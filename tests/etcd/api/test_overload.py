@@ -183,14 +183,16 @@ def count_outcomes(calls):
 @pytest.mark.parametrize("seed", series(1, long=10))
 @pytest.mark.parametrize("connection_count", [1, 30, None])
 @pytest.mark.parametrize("sends_deadline", [True, False])
-@pytest.mark.parametrize("queue", STEPS_BY_QUEUE)
+@pytest.mark.parametrize("queue", ["calls", *STEPS_BY_QUEUE])
 def test_overload_keeps_rate_of_successes_and_ends_with_its_cause(port, queue, sends_deadline, connection_count, seed):
+    if queue == "calls":
+        fix_write_window(port, 4)
     rng = random.Random(f"{queue} {sends_deadline} {connection_count} {seed}")
     load, timeout_s = rng.choice((1.3, 2, 4, 10)), rng.choice((1, 2, 3))
     connections = [Connection() for _ in range(connection_count or 0)] or [None]
 
     def create_call(start_s):
-        return Call(port, STEPS_BY_QUEUE[queue], timeout_s, start_s, rng.choice(connections), sends_deadline)
+        return Call(port, STEPS_BY_QUEUE.get(queue, [PUT]), timeout_s, start_s, rng.choice(connections), sends_deadline)
 
     end_s = 2 * timeout_s + 60 / load
     calls = port.offer(rng, load, 0.01, end_s, create_call)
@@ -347,6 +349,7 @@ def test_burst_after_an_outage_is_served_whole(port):
 
 
 def test_cancelled_burst_costs_the_next_burst_nothing(port):
+    fix_write_window(port, 8)
     connection = Connection()
     for _ in range(40):
         Call(port, [PUT], 1, connection=connection, sends_deadline=False)
@@ -360,6 +363,7 @@ def test_cancelled_burst_costs_the_next_burst_nothing(port):
 
 @pytest.mark.parametrize("is_same_connection", [True, False])
 def test_overload_with_short_deadlines_rejects_no_patient_burst(port, is_same_connection):
+    fix_write_window(port, 4)
     connection = Connection()
     port.offer(random.Random(1), 4, 0.01, 12, partial(Call, port, [PUT], 1, connection=connection))
     calls = [Call(port, [PUT], 30, 4, connection if is_same_connection else Connection()) for _ in range(60)]
@@ -424,25 +428,23 @@ def test_bursts_wait_only_if_the_port_does_not_catch_up_with_its_sockets(port, i
     assert bool(waiting_counts[-1]) == waits
 
 
-def test_large_calls_wait_in_the_port_before_any_is_lost(port, monkeypatch):
+def test_overload_of_large_calls_moves_from_the_node_to_the_port(port, monkeypatch):
     monkeypatch.setattr(call_window, "cpu_times", lambda: (0, int(port.loop.time() * 1e9)))
     port.node.slot_count = 2_500
-    create_call = partial(Call, port, [PUT], 10, message_bytes=256 << 10)
-    port.offer(random.Random(1), 3, 0.01, 8, partial(create_call, connection=Connection()))
-    light_call = Call(port, [PUT], 5, 7)
-    port.run_until(12)
+    create_call = partial(Call, port, [PUT], 2, message_bytes=256 << 10)
+    port.offer(random.Random(1), 3, 0.01, 30, partial(create_call, connection=Connection()))
+    light_call = Call(port, [PUT], 2, 28)
+    port.run_until(32)
     assert light_call.outcome == "ok"
 
 
-def test_small_window_rejects_no_burst_that_fits_the_port_and_the_node(monkeypatch):
-    monkeypatch.setattr(node_link, "MAX_QUEUE_BYTES", 500_000)
-    port = Port(monkeypatch)
-    port.node.slot_count = 100
-    port.link.call_queues[WRITE].window.limit = 4
-    connection = Connection()
-    calls = [Call(port, [PUT], 30, 0.01 + number / 5_000, connection, message_bytes=5_000) for number in range(150)]
-    port.run_until(30)
-    assert set(count_outcomes(calls)) == {"ok"}
+def test_small_call_does_not_wait_for_large_calls_that_are_in_time(port, monkeypatch):
+    monkeypatch.setattr(call_window, "cpu_times", lambda: (0, int(port.loop.time() * 1e9)))
+    port.node.slot_count, connection = 2_500, Connection()
+    for _ in range(60):
+        keep_in_flight(port, partial(Call, port, [PUT], 30, connection=connection, message_bytes=1 << 20), 15)
+    port.run_until(12)
+    assert not port.link.call_queues[WRITE].must_wait(connection)
 
 
 def fix_write_window(port, limit):

@@ -11,12 +11,12 @@
     backlog.py        rejected requests wait for room in the node
     reply_queue.py    large replies wait for CPU time
 
-    patience.py, rejections.py            when the call queue and the backlog reject a call; counts the rejections
+    patience.py, rejections.py            when the call queue rejects a call; counts the rejections
     node_link.py, pending_request.py      moves each request through the queues; the state of a request
     node_socket.py, reply_decoder.py      the socket; decodes its messages
     large_reads.py, shared_lists.py       how a read finds that it is large; identical lists share one read
     chunks.py, response_memory.py         a large response, and whether the node has the memory for it
-    adaptive_lifo.py                      lets new large reads and replies go first while clients give up
+    adaptive_lifo.py                      lets new requests go first in the later queues while clients give up
     client_ids.py                         numbers the connections
     bounded_selector.py                   gives the replies a turn while thousands of clients have input
 

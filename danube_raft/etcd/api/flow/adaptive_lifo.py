@@ -8,8 +8,8 @@ So each *lost* request, which has expired or was cancelled, lets a few new reque
 within the lost request's connection. If that connection has no other request in the queue, as with HTTP/1.1, the queue
 is one of connections, and new connections overtake.
 
-This is the order of the lanes and the reply queue. Their reads cost much more to serve than to keep, so an early
-rejection (`patience.py`) would save little. It would also hit the light reads that have waited, and still have time.
+This is the order of the lanes, the reply queue and the backlog. Their requests have been parsed already, so an early
+rejection (`patience.py`) would save little. It would also hit the light requests that have waited, and still have time.
 """
 
 from __future__ import annotations

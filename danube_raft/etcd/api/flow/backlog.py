@@ -7,7 +7,7 @@ requests pass no window at all, such as revocations and the later steps of locks
 request again when there is room:
 
 - Each response to a request frees its slot in the node, and releases a waiting request of the same kind. Connections
-  get the slots in turn, and the oldest request goes first, unless it is too old (`patience.py`).
+  get the slots in turn, and the oldest request goes first unless clients are giving up (`adaptive_lifo.py`).
 - Other clients free slots too, so a timer also releases requests: one after a rejection, then twice as many each time.
 - Urgent requests go first, so that a burst of writes lets no lease expire and fails no probe.
 
@@ -23,6 +23,7 @@ from collections.abc import Callable
 from random import uniform
 from typing import Final
 
+from danube_raft.etcd.api.flow.adaptive_lifo import AdaptiveLifo
 from danube_raft.etcd.api.flow.pending_request import PendingRequest
 
 RELEASE_INTERVAL_S: Final = 0.05
@@ -33,7 +34,9 @@ class _WaitingRequests:
 
     def __init__(self) -> None:
         self._urgent_ids: OrderedDict[int, None] = OrderedDict()
-        self._ids_by_client: OrderedDict[int | None, list[int]] = OrderedDict()
+        self._ranks_by_client: OrderedDict[int | None, list[int]] = OrderedDict()
+        """A rank is the request's ID, which is negated if the request overtakes."""
+        self.lifo = AdaptiveLifo(self._ranks_by_client)
         self.count = 0
 
     def push(self, request_id: int, client_id: int | None, is_urgent: bool) -> None:
@@ -41,19 +44,18 @@ class _WaitingRequests:
         if is_urgent:
             self._urgent_ids[request_id] = None
             return
-
-        is_new_client = client_id not in self._ids_by_client
-        insort(self._ids_by_client.setdefault(client_id, []), request_id)
-        if is_new_client and request_id < next(iter(self._ids_by_client.values()))[0]:
-            # The request was rejected again, and would otherwise wait for the whole backlog a second time.
-            self._ids_by_client.move_to_end(client_id, last=False)
+        overtakes = self.lifo.try_overtake(client_id)
+        if client_id not in self._ranks_by_client:
+            self._ranks_by_client[client_id] = []
+            self._ranks_by_client.move_to_end(client_id, last=not overtakes)
+        insort(self._ranks_by_client[client_id], -request_id if overtakes else request_id)
 
     def select_next(self) -> int:
         if self._urgent_ids:
             return next(iter(self._urgent_ids))
-        client_id, request_ids = next(iter(self._ids_by_client.items()))
-        self._ids_by_client.move_to_end(client_id)
-        return request_ids[0]
+        client_id, ranks = next(iter(self._ranks_by_client.items()))
+        self._ranks_by_client.move_to_end(client_id)
+        return abs(ranks[0])
 
     def remove(self, request_id: int, client_id: int | None) -> None:
         self.count -= 1
@@ -61,16 +63,21 @@ class _WaitingRequests:
             del self._urgent_ids[request_id]
             return
 
-        request_ids = self._ids_by_client[client_id]
-        del request_ids[bisect_left(request_ids, request_id)]
-        if not request_ids:
-            del self._ids_by_client[client_id]
+        ranks = self._ranks_by_client[client_id]
+        # The rank is negative only if the request has overtaken.
+        position = bisect_left(ranks, -request_id)
+        if ranks[position] != -request_id:
+            position = bisect_left(ranks, request_id)
+        del ranks[position]
+        if not ranks:
+            del self._ranks_by_client[client_id]
+            self.lifo.forget(client_id)
 
 
 class RequestBacklog:
-    """Decides when each rejected request is sent again. `resend` must `remove` it, and returns whether it counts."""
+    """Decides when each rejected request is sent again. `resend` must `remove` the request."""
 
-    def __init__(self, resend: Callable[[int], bool]) -> None:
+    def __init__(self, resend: Callable[[int], None]) -> None:
         self._resend = resend
         self.queues: defaultdict[str, _WaitingRequests] = defaultdict(_WaitingRequests)
         """By the kind of operation, and never empty."""
@@ -96,11 +103,16 @@ class RequestBacklog:
         if not self.queues[kind].count:
             del self.queues[kind]
 
+    def record_loss(self, request: PendingRequest) -> None:
+        """Record that a request has expired or was cancelled, here or in the node."""
+        if request.kind in self.queues:
+            self.queues[request.kind].lifo.record_loss(request.client_id)
+
     def release(self, kind: str, count: int = 1) -> None:
         """Send up to `count` requests of this kind again."""
         while count and kind in self.queues:
-            if self._resend(self.queues[kind].select_next()):
-                count -= 1
+            self._resend(self.queues[kind].select_next())
+            count -= 1
 
     def _release_on_timer(self) -> None:
         for kind in list(self.queues):

@@ -23,7 +23,7 @@ from itertools import islice
 from time import monotonic
 from typing import Final, TypeAlias
 
-from danube_raft.etcd.api.flow.call_window import BYTES_PER_LOAD_UNIT, CallWindow, Slot
+from danube_raft.etcd.api.flow.call_window import CallWindow, Slot
 from danube_raft.etcd.api.flow.patience import Patience, get_timeout_ms
 from danube_raft.etcd.api.flow.rejections import Rejections
 from danube_raft.etcd.grpc.call import Rpc, Status, encode_error
@@ -48,10 +48,8 @@ MAX_STARTS_PER_ITERATION: Final = 1_024
 """Each waiting connection adds a start, up to this total, so that each system call carries several calls."""
 CONGESTION_COUNT: Final = 256
 """With more waiting calls than this, the port is congested. Fewer wait only for the next iteration or two."""
-CONGESTION_LOAD: Final = 1_024
-"""It is also congested with a larger load, because large calls overload the node before they must wait for the port."""
-MIN_FREE_MEMORY_FRACTION: Final = 0.25
-"""The port is short of memory if less than this fraction of the waiting bytes is free."""
+LARGE_LOAD: Final = 1_024
+"""Large calls exhaust the node's CPU time before any must wait for the port, so such a load is a sign of its own."""
 CALL_OVERHEAD_BYTES: Final = 200
 """What a waiting call is charged in addition to its message."""
 MAX_EXEMPT_MESSAGE_BYTES: Final = 4_096
@@ -123,11 +121,9 @@ def _is_about_to_expire(call: WaitingCall, now: float) -> bool:
 class StartedCall(Slot):
     """A call in the window of a queue."""
 
-    __slots__ = ("queue", "was_displaced")
+    __slots__ = ("queue",)
 
     queue: CallQueue
-    was_displaced: bool
-    """Whether it was rejected in a later queue in favor of younger calls."""
 
 
 def create_call_queues(
@@ -152,8 +148,8 @@ class CallQueue:
     ) -> None:
         self.window = CallWindow()
         self.can_node_serve: Callable[[], bool] = lambda: True
-        self.has_waiting_requests: Callable[[], bool] = lambda: False
-        """Whether started calls wait in a later queue of the port."""
+        self.has_waiting_replies: Callable[[], bool] = lambda: False
+        """Whether started calls wait for the port to translate their replies."""
         self._patience = Patience()
         self._rejections = rejections
         self._measure_free_space = measure_free_space
@@ -254,10 +250,6 @@ class CallQueue:
         free_count, free_bytes = self._measure_free_space()
         self._max_waiting_count = self.waiting_count + free_count
         self._max_waiting_bytes = self.waiting_bytes + free_bytes
-
-        # A burst may fit only into the port and the node together.
-        if free_bytes < MIN_FREE_MEMORY_FRACTION * self.waiting_bytes and not self._patience.evidence_by_class:
-            self.window.reset_unless_node_is_full(monotonic())
 
     def withdraw(self, call: WaitingCall) -> None:
         """Remove a call that its client has cancelled. It is not here if an exception has interrupted `submit`."""
@@ -424,7 +416,6 @@ class CallQueue:
             self._advance_soon()
         slot = StartedCall()
         slot.queue = self
-        slot.was_displaced = False
         self.window.enter(slot, exchange, monotonic())
         return slot
 
@@ -437,8 +428,7 @@ class CallQueue:
             patience.record_success(exchange, now)
 
         was_timed = self.window.leave(slot, has_succeeded, now)
-        has_load = self.waiting_count or self.window.load > CONGESTION_LOAD
-        may_adapt = has_load or patience.evidence_by_class or self.window.limit < math.inf
+        may_adapt = self.waiting_count or patience.evidence_by_class or self.window.limit < math.inf
         if was_timed and may_adapt and (has_succeeded or is_lost):
             self._adapt_window(slot, now, has_succeeded=has_succeeded)
 
@@ -456,8 +446,7 @@ class CallQueue:
             self.window.reset()
 
     def _is_congested(self, patience_s: float) -> bool:
-        load = self.window.load + self.waiting_bytes // BYTES_PER_LOAD_UNIT
-        return self.waiting_count > CONGESTION_COUNT or load > CONGESTION_LOAD or patience_s < math.inf
+        return self.waiting_count > CONGESTION_COUNT or patience_s < math.inf
 
     def record_later_wait(self) -> None:
         """Record that a started call waits in the backlog or the reply queue."""
@@ -470,21 +459,13 @@ class CallQueue:
         if self._is_congested(self._patience.estimate_s(slot.exchange, now)):
             self.window.record_node_full(backlog_count * slot.load, now)
 
-    def try_displace(self, slot: StartedCall) -> bool:
-        """Whether a call in one of those queues is too old to go on. The caller must then reject it."""
-        if not self._patience.evidence_by_class:
-            return False
-        now = monotonic()
-        exchange = slot.exchange
-        call_count = 1 if self.window.get_load(exchange.connection) == slot.load else 2
-        slot.was_displaced = self._patience.is_too_old(exchange, call_count, exchange, now)
-        return slot.was_displaced
-
     def record_loss(self, slot: StartedCall) -> None:
         """Record that a started call has expired, or was cancelled."""
-        # If nothing waits in the port, the call was lost to an outage or to its client, and no rejection would help.
-        if not slot.was_displaced and (self.waiting_count or self.has_waiting_requests()):
-            self._patience.record_loss(slot.exchange, slot.started_at, monotonic())
+        now = monotonic()
+        is_node_overloaded = self.window.load > LARGE_LOAD and not self.window.has_spare_cpu(now)
+        # Otherwise the call was lost to an outage or to its client, and no rejection would help.
+        if self.waiting_count or is_node_overloaded or self.has_waiting_replies():
+            self._patience.record_loss(slot.exchange, slot.started_at, now)
 
     def close(self) -> None:
         """Start no more calls."""

@@ -5,8 +5,8 @@ completes within a *target latency*. One call at a time measures that amount by 
 
     load when it started × target latency / its latency
 
-Invariant: the window has no limit unless the port is *congested*, which means that it has many calls or bytes, or that
-calls were lost. It then shrinks to what the node accepts, and further only if the calls before a call make it late:
+Invariant: the window has no limit unless the port is *congested*, which means that many calls are waiting or that calls
+were lost. It then shrinks to what the node accepts, and further only if a call is late because of the calls before it:
 
 - While this process has CPU time to spare, a late call is waiting for a disk, a link or an election. The node's own
   window handles those (`proposal_window.py`), so this one stays open.
@@ -89,11 +89,6 @@ class CallWindow:
         self.limit = math.inf
         self._late_latency_s = math.inf
 
-    def reset_unless_node_is_full(self, now: float) -> None:
-        """Let the node take as many calls as it can hold, however late they will be."""
-        if now >= self._node_full_until:
-            self.reset()
-
     def get_load(self, connection: object) -> int:
         """The load of a connection's calls."""
         return self._load_by_connection.get(connection, 0)
@@ -132,7 +127,8 @@ class CallWindow:
             self._cpu_sampled_at = now
             self._sampled_busy_ns = sum(cpu_times())
 
-    def _has_spare_cpu(self, now: float) -> bool:
+    def has_spare_cpu(self, now: float) -> bool:
+        """Whether this process has been mostly idle since about the start of the timed call."""
         busy_s = (sum(cpu_times()) - self._sampled_busy_ns) / 1e9
         return busy_s < MAX_BUSY_FRACTION * (now - self._cpu_sampled_at)
 
@@ -173,7 +169,7 @@ class CallWindow:
             return
 
         is_node_full = now < self._node_full_until
-        if self._has_spare_cpu(now):
+        if self.has_spare_cpu(now):
             # The excess of an overload must stay here, where it can be rejected, and not move to the backlog.
             # Only where rounds are slow would another user wait long for the window to grow.
             is_capped = is_node_full and (is_overloaded or target_s == queue_target_s)

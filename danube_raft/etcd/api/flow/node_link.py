@@ -25,14 +25,14 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Hashable, Iterable
-from functools import lru_cache, partial
+from functools import lru_cache
 from time import monotonic
 from typing import Any, Final
 
 import msgpack
 
 from danube_raft.config import Config
-from danube_raft.errors import Overloaded, RequestTooLarge, Uncertain
+from danube_raft.errors import Overloaded, RequestTooLarge, Timeout, Uncertain
 from danube_raft.etcd.api.flow.backlog import RequestBacklog
 from danube_raft.etcd.api.flow.batch_window import (
     SLOW_NETWORK_READ_WAIT_FRACTION,
@@ -62,6 +62,7 @@ from danube_raft.wire.operations import OPERATIONS
 _WRITE_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == WRITE)
 _READ_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == READ)
 _OVERLOADED: Final = Overloaded.code
+_TIMEOUT_CODES: Final = Timeout.code, Uncertain.code
 MAX_PENDING_REQUESTS = 100_000
 """Requests without a response, whether they were sent or not. Waiting calls get what the requests leave."""
 MAX_QUEUE_BYTES = 128 << 20
@@ -147,8 +148,7 @@ class NodeLink:
         self._watches: dict[int, ReplyCallback] = {}
         self._reply_queue = ReplyQueue(self._dispatch_deferred_reply)
         self._backlog = RequestBacklog(self._resend)
-        for kind, queue in self.call_queues.items():
-            queue.has_waiting_requests = partial(self._has_waiting_requests, kind)
+        self.call_queues[READ].has_waiting_replies = self._reply_queue.has_replies
         self._send_queue = SendQueue()
         self._queued_bytes = 0
         """The size of the requests that are in a queue."""
@@ -249,9 +249,6 @@ class NodeLink:
             free_bytes -= queue.waiting_bytes
         return free_count, free_bytes
 
-    def _has_waiting_requests(self, kind: str) -> bool:
-        return kind in self._backlog.queues or (kind == READ and self._reply_queue.has_replies())
-
     def _move(self, request: PendingRequest, queue: RequestQueue | None) -> None:
         """Move a request from its queue, if it is in one, to another or to none."""
         if request.queue is not None:
@@ -271,6 +268,7 @@ class NodeLink:
         else:
             request.is_cancelled = True
             self._reply_queue.record_loss(request.client_id)
+        self._backlog.record_loss(request)
 
     def abandon(self, request_id: int, reply: WireReply = CONNECTION_LOST_REPLY) -> None:
         """Stop waiting for the response to a request. Its callback receives `reply`."""
@@ -312,13 +310,9 @@ class NodeLink:
         self._stop_batching_with(request)
         self._move(request, self._backlog)
 
-    def _resend(self, request_id: int) -> bool:
-        """Send a request of the backlog again. Returns False if it was displaced, so that another may be sent."""
+    def _resend(self, request_id: int) -> None:
+        """Send a request of the backlog again."""
         request = self._pending_requests[request_id]
-        if request.slot is not None and request.slot.queue.try_displace(request.slot):
-            self._expire(request)
-            return False
-
         assert request.timer is not None
         if request.is_cancelled or request.timer.when() <= self._loop.time():
             self._expire(request)
@@ -331,10 +325,10 @@ class NodeLink:
             self._start_reply_timer(request)
             self._move(request, self._send_queue)
             self.poll_soon()
-        return True
 
     def _expire(self, request: PendingRequest) -> None:
         self._finish(request, BACKLOG_TIMEOUT_REPLY)
+        self._backlog.record_loss(request)
 
     # ---------------------------------------------------------------- watches
 
@@ -447,6 +441,8 @@ class NodeLink:
                 if request.slot is not None:
                     request.slot.queue.record_node_full(request.slot, self._backlog.queues[request.kind].count)
             elif self._backlog.queues:
+                if status in _TIMEOUT_CODES:
+                    self._backlog.record_loss(request)
                 # This may run callbacks, which may abandon the request.
                 self._backlog.release(request.kind)
                 self.abandon(request_id, reply)

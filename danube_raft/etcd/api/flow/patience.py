@@ -168,14 +168,6 @@ class Patience:
             return math.inf
         return evidence.patience_fraction * timeout_ms / 1_000
 
-    def is_too_old(self, call: TimedCall, call_count: int, newest_call: TimedCall, now: float) -> bool:
-        """Whether a call must be rejected, which is then recorded. See `find_max_wait_fraction`."""
-        max_wait_fraction = self.find_max_wait_fraction(call, call_count, newest_call, now)
-        if 1_000 * (now - call.arrived_at) <= max_wait_fraction * get_timeout_ms(call):
-            return False
-        self.record_rejection(call, now)
-        return True
-
     def find_max_wait_fraction(self, call: TimedCall, call_count: int, newest_call: TimedCall, now: float) -> float:
         """The fraction of their timeouts after which this call, and those of its class and connection, are too old.
 
