@@ -1,5 +1,6 @@
 """The cases of `scripts/bench heavy-user` cover every operation, and the command's verdict is the promise."""
 
+import re
 from collections import Counter
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from danube_raft.etcd.api.messages import METHODS
 from danube_raft.wire.declarations import INTERNAL
 from danube_raft.wire.operations import OPERATIONS
+from tests.benchmarks.build import ROOT
 from tests.benchmarks.heavy_user.cases import CASES, Context
 from tests.benchmarks.heavy_user.command import is_served
 from tests.benchmarks.heavy_user.heavy import HeavyReport
@@ -21,6 +23,12 @@ def test_every_operation_of_both_ports_has_a_case():
     covered = {request.operation for case in CASES.values() for request in case.list_requests(Context(share=0))}
     assert len(PATHS) == len(METHODS)
     assert not CLIENT_OPERATIONS - covered, "add its heaviest legal form to tests/benchmarks/heavy_user/cases.py"
+
+
+def test_manual_has_the_costs_of_every_operation():
+    rows = re.findall(r"^\|.*", (ROOT / "docs/reference/costs.md").read_text(), re.MULTILINE)
+    documented = {name for row in rows for name in re.findall(r"`([\w/]+)`", row.split("|")[1])}
+    assert not CLIENT_OPERATIONS - documented
 
 
 @pytest.mark.parametrize(

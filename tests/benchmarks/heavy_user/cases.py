@@ -3,7 +3,7 @@
 Each caller of a case first sends the case's `held` requests, whose streams stay open. It then sends its `repeated`
 requests in a cycle, one at a time. The heaviest form of an operation that needs an admin is a flood of denied requests.
 
-A new operation needs a case here, which `test_heavy_user.py` checks.
+A new operation needs a case here, and a row in `docs/reference/costs.md`. `test_heavy_user.py` checks both.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from danube_raft.wire.client import LINEARIZABLE
 from tests.benchmarks.heavy_user.requests import Request, grpc, grpc_stream, native, prefix_bounds
 from tests.support.compatibility.wire_samples import REQUESTS
 
-USER, PASSWORD = "a", "password of a"
+USER = "a"
+PASSWORD = "the password of all users"
 KEYS, KEY_COUNT = "/a/keys/", 50_000
 KEYS_LEASE = 1 << 40
 """The lease of all `KEYS`. The next `LEASE_COUNT` IDs are leases without keys."""

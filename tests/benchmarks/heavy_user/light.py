@@ -13,11 +13,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from danube_raft.wire.client import FRAME_EVENTS, LINEARIZABLE
+from tests.benchmarks.heavy_user.cases import PASSWORD
+from tests.benchmarks.heavy_user.cluster import LIGHT_USER
 from tests.benchmarks.heavy_user.connections import Address, Connection, Credentials, GrpcConnection, NativeConnection
 from tests.benchmarks.heavy_user.requests import (
     ETCD_PORT,
     NATIVE,
     NO_RESPONSE,
+    Call,
     Request,
     RequestError,
     grpc,
@@ -78,7 +81,7 @@ class LightClient(abc.ABC):
         watch = self._connection.send(self._build_watch(), self._on_watch_response)
         self._is_watching = bool(await self._measure("watch", self._await_watch(watch)))
 
-    async def _await_watch(self, watch: Any) -> bool:
+    async def _await_watch(self, watch: Call) -> bool:
         await self._connection.await_success(watch)
         return True
 
@@ -168,6 +171,11 @@ class NativeClient(LightClient):
 class EtcdClient(LightClient):
     """A client of the etcd port."""
 
+    async def log_in(self) -> None:
+        """Request a token. The client keeps using the token of its user."""
+        login = grpc("Auth/Authenticate", name=LIGHT_USER, password=PASSWORD)
+        await self._measure("login", self._connection.fetch(login))
+
     async def _grant(self) -> int:
         return (await self._connection.fetch(grpc("Lease/LeaseGrant", TTL=round(self._connection.timeout_s)))).ID
 
@@ -205,10 +213,13 @@ class LightUser:
         self._tasks = [asyncio.create_task(client.run(self._stop)) for client in clients]
 
     async def visit(self) -> None:
-        """Send each request once from new clients, which need a connection, a session and a watch."""
+        """Send each request once from new clients, which need a connection, a login, a session and a watch."""
         stop = asyncio.Event()
         stop.set()
-        await asyncio.gather(*(client.run(stop) for client in await self._open_clients("new client, ")))
+        clients = await self._open_clients("new client, ")
+        if self._credentials.token:
+            await asyncio.gather(*(client.log_in() for client in clients if isinstance(client, EtcdClient)))
+        await asyncio.gather(*(client.run(stop) for client in clients))
 
     async def stop(self) -> LightReport:
         """Stop the clients."""
