@@ -22,7 +22,7 @@ from .data_loss import check_data_loss
 from .finding import LEVELS, NOTE, OK, PROBLEM, WARNING, Finding
 from .latency import check_fsync_latency, check_round_trips, check_write_latency
 from .local_advice import adapt_advice
-from .memory import check_memory
+from .memory import check_memory, check_watches
 from .network import check_network
 from .overload import check_etcd_overload
 from .recent_events import check_dropped_log_lines, check_elections, check_restarts, check_snapshot_and_digest_jobs
@@ -73,6 +73,7 @@ CHECKS: dict[str, Callable[[Survey], list[Finding]]] = {
     "volumes": check_volumes,
     "history": check_history_retention,
     "memory": check_memory,
+    "watches": check_watches,
     "descriptors": check_file_descriptors,
     "etcd port": check_etcd_connections,
     "sessions": check_sessions,

@@ -104,6 +104,7 @@ def _estimate_retained_bytes(node: SurveyedNode) -> int:
         return 0
     connection_bytes = MEMORY_PER_CONNECTION_BYTES * node.diagnostics.get("descriptors", 0)
     needed_bytes = EMPTY_KV_SERVER_BYTES + node.status["state_memory_bytes"] + connection_bytes
+    needed_bytes += node.diagnostics.get("watch_memory_bytes", 0)
     return max(0, node.diagnostics.get("memory_bytes", 0) - needed_bytes)
 
 
@@ -117,6 +118,21 @@ def _check_retained_memory(node: SurveyedNode, free_bytes: int) -> list[Finding]
         "data can leave memory fragmented, and only a restart returns that memory"
     )
     return [Finding(WARNING, text, "restart the node, and only one node at a time")]
+
+
+def check_watches(survey: Survey) -> list[Finding]:
+    """Report the nodes on which watches have reached their limit, with the user who has most of them."""
+    findings = []
+    for node in survey.nodes_with_diagnostics:
+        if holder := node.diagnostics.get("watches_exhausted_by"):
+            text = (
+                f"{node.name} has {node.status.get('watchers', 0):,} watches in about "
+                f"{format_bytes(node.diagnostics['watch_memory_bytes'])}, and accepts more only from users who have "
+                f"few; {holder} has the most"
+            )
+            advice = "find the clients with `danube-raft top --sort watches`, and stop them or remove their user"
+            findings.append(Finding(PROBLEM, text, advice))
+    return findings
 
 
 def check_memory(survey: Survey) -> list[Finding]:

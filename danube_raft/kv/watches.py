@@ -18,14 +18,16 @@ Events are never skipped silently.
 - Credit cannot bound the memory for such *large events*, because every watch gets a copy. So watches take turns: only
   `MAX_LARGE_EVENT_BYTES_IN_FLIGHT` are sent until watches return their credit, or until `expire_large_events`.
 - One call of `collect` sends a bounded number of bytes and scans a bounded number of past events. Watches that exceed
-  the budget become unsynced, and the next call continues with them.
+  the budget become unsynced, and the next call continues with them. It also visits a bounded number of groups, so the
+  synced watches may lag. If they lag far when the history is compacted, they fail with Compacted.
 - Watches are local to a node and are not replicated. Nothing here modifies the history.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Sequence
+from itertools import islice
 from typing import Final, NamedTuple, TypeAlias
 
 from danube_raft.errors import InvalidArgument
@@ -51,6 +53,17 @@ from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION
 
 MAX_EVENTS_PER_FANOUT = 10_000
 """Maximum number of new events that one call of `collect` distributes, because other clients wait while it runs."""
+MAX_MATCHES_PER_FANOUT = 100_000
+"""One call of `collect` stops distributing after it has looked at this many groups, counted once per event."""
+MAX_MATCHES_BEFORE_COMPACTION = 1_000_000
+"""The same limit for the events that a compaction is about to drop, and for the pending events of a large revision."""
+MAX_GROUPS_PER_COLLECT = 5_000
+"""Maximum number of groups whose pending events one call of `collect` sends."""
+MAX_COMPACTED_PER_COLLECT = 5_000
+MIN_FRAME_COST_BYTES = 200
+"""A smaller frame counts as this size in the byte budget, because each receiver costs a response."""
+WORK_UNITS_PER_GROUP = 10
+"""The cost of visiting a group with unsynced watches, in events."""
 MAX_TABLE_BYTES_PER_WATCH = 1_024
 """A dict keeps the slots of removed watches, and every event would scan them. It is copied once it is this sparse."""
 MAX_PENDING_EVENTS = 22_000
@@ -111,6 +124,11 @@ class Watches:
         self._distributed_event_offset = 0
         """Number of events of the revision after `_last_fanned_out_revision` that are already distributed."""
 
+        self._pending_match_count = 0
+        """An upper bound of the number of pending events in all groups."""
+        self._is_sending_pending_events = False
+        """Whether the last call of `collect` has left pending groups, which the next serves before it distributes."""
+
         self._watches: dict[Hashable, _Watch] = {}
         self._groups: dict[tuple[tuple[AnyKey, ...], EventOptions], _WatchGroup] = {}
         self._groups_by_prefix: PrefixTable[_WatchGroup] = PrefixTable()
@@ -130,20 +148,29 @@ class Watches:
         self.large_event_bytes_in_flight: dict[Hashable, int] = {}
         """By watch: the size of the large event for which it has not returned the credit yet."""
 
-        history.before_compaction = self._distribute_before_compaction
+        history.before_compaction = self.distribute_before_compaction
 
     def __len__(self) -> int:
         return len(self._watches)
 
+    def list_keys(self) -> list[Hashable]:
+        """Return the keys of all watches, the oldest first."""
+        return list(self._watches)
+
     def detach(self) -> None:
         """Drop all references into the history, which may then be released. `attach` must follow."""
         self._distribute_events()
+        # Pending events would keep the old values in memory, so the watches read them from the next history.
+        self._drop_pending_events()
+        self.index = EventIndex(self._history)
+
+    def _drop_pending_events(self) -> None:
+        """Let the watches with pending events read them from the history."""
+        self._pending_match_count = 0
         for group in self._pending_groups:
-            # Pending events would keep the old values in memory, so the watches read them from the next history.
             self._move_to_cursor(list(group.synced_watches), (event_revision(group.pending_events[0]), 0))
             group.pending_events = []
         self._pending_groups = {}
-        self.index = EventIndex(self._history)
 
     def attach(self, history: History) -> None:
         """Switch to the history of an installed snapshot, which must not be older. Cursors are preserved."""
@@ -153,7 +180,7 @@ class Watches:
         self._history = history
         self.index = EventIndex(history)
         self._stalled_until_revision = 0
-        history.before_compaction = self._distribute_before_compaction
+        history.before_compaction = self.distribute_before_compaction
 
     # ---------------------------------------------------------------- watches
 
@@ -177,6 +204,8 @@ class Watches:
         if first_revision <= history.compaction_revision:
             raise compacted_error(history)
 
+        if not self._groups:
+            self._distribute_events()
         selection = Selection(prefixes, options)
         group = self._groups.get((selection.prefixes, options))
         if group is None:
@@ -186,9 +215,7 @@ class Watches:
 
         watch = _Watch(group, credit)
         self._watches[key] = watch
-        is_synced = (
-            first_revision == history.revision + 1 and self._are_all_events_distributed() and not group.pending_events
-        )
+        is_synced = first_revision == history.revision + 1 and self._is_fanout_complete()
         self._add_to_group(key, watch, None if is_synced else (first_revision, 0))
         return first_revision
 
@@ -245,13 +272,18 @@ class Watches:
         group = watch.group
         if watch.cursor is None:
             del group.synced_watches[key]
+        else:
+            del group.unsynced_by_cursor[watch.cursor][key]
+        self._tidy_position(group, watch.cursor)
+
+    @staticmethod
+    def _tidy_position(group: _WatchGroup, cursor: Cursor | None) -> None:
+        """Release the table of a position that watches have left, if it is empty or sparse."""
+        if cursor is None:
             if group.synced_watches.__sizeof__() > MAX_TABLE_BYTES_PER_WATCH * (len(group.synced_watches) + 1):
                 group.synced_watches = dict(group.synced_watches.items())
-            return
-        watches_at_cursor = group.unsynced_by_cursor[watch.cursor]
-        del watches_at_cursor[key]
-        if not watches_at_cursor:
-            del group.unsynced_by_cursor[watch.cursor]
+        elif not group.unsynced_by_cursor[cursor]:
+            del group.unsynced_by_cursor[cursor]
 
     def _add_to_group(self, key: Hashable, watch: _Watch, cursor: Cursor | None) -> None:
         """Add a detached watch to its group at `cursor`, or as synced if `cursor` is None."""
@@ -263,11 +295,24 @@ class Watches:
             group.unsynced_by_cursor.setdefault(cursor, {})[key] = watch
             self._catch_up_queue[group] = None
 
-    def _move_to_cursor(self, keys: Iterable[Hashable], cursor: Cursor | None) -> None:
-        for key in keys:
-            watch = self._watches[key]
-            self._remove_from_group(key, watch)
-            self._add_to_group(key, watch, cursor)
+    def _move_to_cursor(self, keys: Sequence[Hashable], cursor: Cursor | None) -> None:
+        """Move watches that have the same group and position. There may be so many that a call for each is too slow."""
+        if not keys:
+            return
+        first_watch = self._watches[keys[0]]
+        group = first_watch.group
+        old_cursor = first_watch.cursor
+        source = group.synced_watches if old_cursor is None else group.unsynced_by_cursor[old_cursor]
+        watches = {key: source.pop(key) for key in keys}
+        self._tidy_position(group, old_cursor)
+
+        for watch in watches.values():
+            watch.cursor = cursor
+        if cursor is None:
+            group.synced_watches.update(watches)
+        else:
+            group.unsynced_by_cursor.setdefault(cursor, {}).update(watches)
+            self._catch_up_queue[group] = None
 
     # ---------------------------------------------------------------- sending
 
@@ -281,38 +326,47 @@ class Watches:
         """
         # Reserve half for unsynced watches, so that a steady stream of events for synced watches cannot starve them.
         self._byte_budget = max_bytes // 2
-        self._distribute_events(min(max_events, MAX_EVENTS_PER_FANOUT))
+        if not self._is_sending_pending_events:
+            self._distribute_events(min(max_events, MAX_EVENTS_PER_FANOUT), MAX_MATCHES_PER_FANOUT)
 
         output = WatchOutput(frames=[], compacted=[], has_more=False)
+        self._is_sending_pending_events = False
         if not self._distributed_event_offset:
-            for group in self._pending_groups:
+            for group in list(islice(self._pending_groups, MAX_GROUPS_PER_COLLECT)):
+                del self._pending_groups[group]
                 self._send_to_synced_watches(group, max_frame_bytes, output)
-            self._pending_groups = {}
+            if self._pending_groups:
+                self._is_sending_pending_events = True
+            else:
+                self._pending_groups = {}
+                self._pending_match_count = 0
+        elif self._pending_match_count > MAX_MATCHES_BEFORE_COMPACTION:
+            self._drop_pending_events()
 
         self._byte_budget += max_bytes - max_bytes // 2
         has_more = (
-            self._catch_up_unsynced_watches(max_frame_bytes, max_events, output)
-            or not self._are_all_events_distributed()
+            self._catch_up_unsynced_watches(max_frame_bytes, max_events, output) or not self._is_fanout_complete()
         )
 
         for key in output.compacted:
             self.remove(key)
         return output._replace(has_more=has_more)
 
-    def _distribute_before_compaction(self, revision: int) -> None:
+    def distribute_before_compaction(self, revision: int) -> None:
         """Distribute the events up to `revision`, which are about to be dropped."""
         history = self._history
         dropped_count = history.event_position(revision + 1)
         if revision > self._last_fanned_out_revision:
             start = history.event_position(self._last_fanned_out_revision + 1) + self._distributed_event_offset
-            self._distribute_events(dropped_count - start)
+            self._distribute_events(dropped_count - start, MAX_MATCHES_BEFORE_COMPACTION)
         self.index.drop_oldest(dropped_count)
         self._stalled_until_revision = 0
 
-    def _are_all_events_distributed(self) -> bool:
-        return self._last_fanned_out_revision == self._history.revision
+    def _is_fanout_complete(self) -> bool:
+        """Whether the synced watches have been sent all events. Otherwise no watch may join them."""
+        return self._last_fanned_out_revision == self._history.revision and not self._pending_groups
 
-    def _distribute_events(self, max_events: int = MAX_INTEGER) -> None:
+    def _distribute_events(self, max_events: int = MAX_INTEGER, max_matches: int = MAX_INTEGER) -> None:
         """Distribute up to `max_events` events after the frontier to the matching groups with synced watches."""
         history = self._history
         distributed_revision = self._last_fanned_out_revision
@@ -322,8 +376,8 @@ class Watches:
         if distributed_revision == history.revision or not self._groups:
             return
         if distributed_revision < history.compaction_revision:
-            # This happens only after a snapshot was installed: its history lacks events that the synced watches
-            # have not been sent. Their new cursors are compacted, and `_catch_up_unsynced_watches` reports that.
+            # After an installed snapshot or a long lag, the history lacks events that the synced watches have not
+            # been sent. Their new cursors are compacted, and `_catch_up_unsynced_watches` reports that.
             for group in self._groups.values():
                 start = event_revision(group.pending_events[0]) if group.pending_events else distributed_revision + 1
                 self._move_to_cursor(list(group.synced_watches), (start, 0))
@@ -331,21 +385,30 @@ class Watches:
 
         start = history.event_position(distributed_revision + 1) + event_offset
         end = start + max_events
-        if end < len(history.events):
-            revision = history.events[end][MOD_REVISION]
-            self._last_fanned_out_revision = revision - 1
-            self._distributed_event_offset = end - history.event_position(revision)
-
+        match_count = 0
         find_groups_for_key = self._groups_by_prefix.find
         pending_groups = self._pending_groups
         for event_count, event in enumerate(history.events[start:end], 1):
             if not event_count % PROGRESS_INTERVAL_KEYS:
                 history.report_progress()
-            for group in find_groups_for_key(event[KEY]):
+            groups = find_groups_for_key(event[KEY])
+            if not groups:
+                continue
+            for group in groups:
                 has_room = group.synced_watches and len(group.pending_events) < MAX_PENDING_EVENTS
                 if has_room and group.selection.passes_filters(history, event):
                     group.pending_events.append(group.selection.to_wire_event(history, event))
                     pending_groups[group] = None
+            match_count += len(groups)
+            if match_count >= max_matches:
+                end = start + event_count
+                break
+
+        self._pending_match_count += match_count
+        if end < len(history.events):
+            revision = history.events[end][MOD_REVISION]
+            self._last_fanned_out_revision = revision - 1
+            self._distributed_event_offset = end - history.event_position(revision)
 
     def _send_to_synced_watches(self, group: _WatchGroup, max_bytes: int, output: WatchOutput) -> None:
         events = group.pending_events
@@ -383,10 +446,11 @@ class Watches:
 
         frame = pack_frame(events, has_more)
         size = len(frame)
-        keys = keys[: max(1, self._byte_budget // size)]
+        cost_bytes = size if size > MIN_FRAME_COST_BYTES else MIN_FRAME_COST_BYTES
+        keys = keys[: max(1, self._byte_budget // cost_bytes)]
         if is_large:
             self.large_event_bytes_in_flight.update(dict.fromkeys(keys, size))
-        self._byte_budget -= size * len(keys)
+        self._byte_budget -= cost_bytes * len(keys)
         output.frames.append((tuple(keys), frame))
         for key in keys:
             self._watches[key].credit -= size
@@ -413,10 +477,11 @@ class Watches:
             self._stalled_until_revision = MAX_INTEGER
 
         for _ in range(len(queue)):
-            if work_budget <= 0 or self._byte_budget <= 0:
+            if work_budget <= 0 or self._byte_budget <= 0 or len(output.compacted) >= MAX_COMPACTED_PER_COLLECT:
                 break
             group = next(iter(queue))
             work_budget, can_continue = self._serve_unsynced_watches(group, max_bytes, work_budget, output)
+            work_budget -= WORK_UNITS_PER_GROUP
             if can_continue:
                 # Watches that are far behind must not starve the others.
                 queue.move_to_end(group)
@@ -435,8 +500,10 @@ class Watches:
         for cursor in list(group.unsynced_by_cursor):
             next_revision = cursor[_CURSOR_NEXT_REVISION]
             if next_revision <= history.compaction_revision:
-                output.compacted.extend(group.unsynced_by_cursor[cursor])
-            elif next_revision == history.revision + 1 and self._are_all_events_distributed():
+                free_count = MAX_COMPACTED_PER_COLLECT - len(output.compacted)
+                output.compacted.extend(islice(group.unsynced_by_cursor[cursor], free_count))
+                has_more = has_more or len(group.unsynced_by_cursor[cursor]) > free_count
+            elif next_revision == history.revision + 1 and self._is_fanout_complete():
                 self._move_to_cursor(list(group.unsynced_by_cursor[cursor]), None)
             elif next_revision > history.revision:
                 self._stalled_until_revision = min(self._stalled_until_revision, next_revision - 1)
@@ -477,9 +544,9 @@ class Watches:
 
         self.progressed_watch_ids += advancing_watch_keys
         if position == len(history.events):
-            next_cursor = None if self._are_all_events_distributed() else (history.revision + 1, 0)
+            next_cursor = None if self._is_fanout_complete() else (history.revision + 1, 0)
             self._move_to_cursor(advancing_watch_keys, next_cursor)
-            return work_units, has_skipped_watches or not self._are_all_events_distributed()
+            return work_units, has_skipped_watches or not self._is_fanout_complete()
         revision = history.events[position][MOD_REVISION]
         self._move_to_cursor(advancing_watch_keys, (revision, position - history.event_position(revision)))
         return work_units, has_skipped_watches or any(self._watches[key].credit > 0 for key in advancing_watch_keys)

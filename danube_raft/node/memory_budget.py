@@ -104,17 +104,18 @@ def memory_capacity_bytes(
     capacity_bytes = max(1, largest_bytes - excess_pinned_bytes)
     if limit.free_bytes is None:
         return capacity_bytes
-    growth_bytes = limit.free_bytes - delete_reserve_bytes - _store_reserve_bytes(limit)
+    growth_bytes = limit.free_bytes - delete_reserve_bytes - store_reserve_bytes(limit)
     return max(1, min(capacity_bytes, store_bytes + growth_bytes))
 
 
-def _store_reserve_bytes(limit: MemoryLimit) -> int:
+def store_reserve_bytes(limit: MemoryLimit) -> int:
+    """Return the free memory into which the store does not grow."""
     return min(MAX_RESERVE_BYTES, limit.limit_bytes // RESERVE_DIVISOR)
 
 
 def required_free_bytes(limit: MemoryLimit) -> int:
     """Return what a response or a snapshot in memory must leave free, besides the store's delete reserve."""
-    return 2 * _store_reserve_bytes(limit)
+    return 2 * store_reserve_bytes(limit)
 
 
 def spare_memory_bytes(limit: MemoryLimit, store_bytes: int, delete_reserve_bytes: int = 0) -> int:

@@ -582,6 +582,10 @@ class NodeDiagnostics(ConsensusDiagnostics, SupervisorDiagnostics, HostDiagnosti
     """Rows of age in ms, requests, errors, and the count, sum and maximum in ms of the write latencies."""
     connections_max: int
     """The setting `connections_max`; with 0, the maximum follows from `descriptors_max`."""
+    watch_memory_bytes: int
+    """An estimate of the memory that watches take."""
+    watches_exhausted_by: str
+    """Who holds most of that memory; absent unless the node rejects further watches of users who have many."""
     client_port_keys: Sequence[str]
     """For each cluster key of the node, the public key of the client port, in Z85. The active key comes first."""
     admin_keys: Sequence[str]

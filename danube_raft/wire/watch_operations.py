@@ -27,6 +27,17 @@ PrefixesArg: TypeAlias = Annotated[
     ConvertedField[str | bytes | tuple[str | bytes, ...], Prefixes], arguments.check_prefixes
 ]
 
+MAX_WATCHES_PER_ETCD_PORT = 200_000
+"""Watches of all clients of the port. One call may have all of them, because the Go client opens only one."""
+CONNECTION_SHARE_WEIGHT = 64
+"""In the reserve for watches, what a connection without a user holds counts this many times, because one careless
+client may have hundreds of connections."""
+WATCH_MEMORY_FULL = "watch_memory"
+"""The details of the Overloaded error with which a node rejects a watch for lack of memory."""
+WINDOW_MARKER_ID = 0
+"""The request ID of a marker that the kv-server sends to the etcd process (`watch_lanes.py`). That process returns the
+marker's result as the credit of a watch with this ID."""
+
 # ---------------------------------------------------------------- opening a watch
 
 

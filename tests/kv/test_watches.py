@@ -1,5 +1,7 @@
 """Watches deliver every event under their prefixes in order, once and without gaps, or fail with Compacted."""
 
+from random import Random
+
 import pytest
 
 from danube_raft.errors import Compacted, InvalidArgument
@@ -540,3 +542,51 @@ def test_binary_prefixes_use_the_prefix_index(store, monkeypatch):
         b"/\xff": [5],
         "/": [2, 3, 4, 5],
     }
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_small_work_limits_lose_and_repeat_no_event(store, monkeypatch, seed):
+    random = Random(seed)
+    monkeypatch.setattr(kv_watches, "MAX_GROUPS_PER_COLLECT", random.randint(1, 3))
+    for name in "MAX_MATCHES_PER_FANOUT", "MAX_MATCHES_BEFORE_COMPACTION":
+        monkeypatch.setattr(kv_watches, name, random.randint(1, 30))
+    first_revisions = {}
+    received = {}
+
+    def collect():
+        output = store.watches.collect(random.choice((100, 10_000)), random.choice((500, 100_000)))
+        for keys, frame in output.frames:
+            _, events, _, _ = codec.unpack_stream(frame)
+            for key in keys:
+                received[key] += [(event[1][3], event[1][0]) for event in events]
+        return output.has_more
+
+    for step in range(150):
+        choice = random.random()
+        if choice < 0.2:
+            first_revisions[step] = store.watches.add(step, ("/k", f"/other{step % 7}"), credit=CREDIT)
+            received[step] = []
+        elif choice < 0.55:
+            store.execute("put", f"/k{random.randrange(6)}", b"")
+        elif choice < 0.65:
+            store.execute("delete_prefix", "/k")
+        elif choice < 0.75:
+            assert not all(collect() for _ in range(1_000))
+        else:
+            collect()
+    assert not all(collect() for _ in range(1_000))
+
+    events = [(event[3], event[0]) for event in store.machine.history.events]
+    assert received == {key: [each for each in events if each[0] >= first] for key, first in first_revisions.items()}
+
+
+def test_collect_stops_matching_events_against_many_groups(store, monkeypatch):
+    monkeypatch.setattr(kv_watches, "MAX_MATCHES_PER_FANOUT", 20)
+    monkeypatch.setattr(kv_watches, "MAX_GROUPS_PER_COLLECT", 6)
+    for number in range(10):
+        store.watches.add(number, ("/k", f"/other{number}"), credit=CREDIT)
+    for number in range(3):
+        store.execute("put", f"/k{number}", b"")
+    assert [keys for _, keys, _, _ in _frames(store)] == [["/k0", "/k1"]] * 6
+    assert [keys for _, keys, _, _ in _frames(store)] == [["/k0", "/k1"]] * 4
+    assert [keys for _, keys, _, _ in _frames(store)] == [["/k2"]] * 6

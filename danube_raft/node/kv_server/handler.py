@@ -162,7 +162,7 @@ class KvServer(Handler):
 
         self.access = Access(replica, boot.keys)
         self._request_log = RequestLog(replica, self.access)
-        self.watches = WatchService(replica, self.access, host)
+        self.watches = WatchService(replica, self.access, host, self._memory.watches)
 
         self.writes = WriteService(replica, self.access, read_queue)
         catch_up = CatchUp(replica)

@@ -31,6 +31,8 @@ _CGROUP_V1_UNLIMITED_BYTES = 1 << 60
 _RECLAIMABLE_COUNTERS = ("inactive_file", "active_file", "slab_reclaimable")
 SURVEY_INTERVAL_S = 30.0
 """How often the node's processes are listed and their shared pages counted, for which the kernel walks page tables."""
+MIN_SURVEY_INTERVAL_S = 1.0
+"""The interval doubles from here after the node has started or a process has exited, because others start then."""
 _PROCESS_NAME_PREFIX = "dr-"
 """Identifies the node's long-lived processes. The supervisor may also have inherited children of other programs."""
 
@@ -154,17 +156,23 @@ class NodeMemory:
         self._clock = clock
         self._shared_kib_by_process: dict[Path, int] = {}
         self._survey_at = clock()
+        self._survey_interval_s = MIN_SURVEY_INTERVAL_S
 
     def read_used_bytes(self) -> int:
         """Return the memory in use. The cost does not grow with the store."""
         now = self._clock()
         if now >= self._survey_at:
-            self._survey_at = now + SURVEY_INTERVAL_S
+            self._survey_at = now + self._survey_interval_s
+            self._survey_interval_s = min(2 * self._survey_interval_s, SURVEY_INTERVAL_S)
             self._shared_kib_by_process = {path: _read_shared_kib(path) for path in self._find_other_processes()}
 
         used_kib = _read_anonymous_kib(self._proc_dir / "self")
         for process_dir, shared_kib in self._shared_kib_by_process.items():
-            used_kib += max(0, _read_anonymous_kib(process_dir) - shared_kib)
+            anonymous_kib = _read_anonymous_kib(process_dir)
+            used_kib += max(0, anonymous_kib - shared_kib)
+            if not anonymous_kib:
+                self._survey_interval_s = MIN_SURVEY_INTERVAL_S
+                self._survey_at = min(self._survey_at, now + MIN_SURVEY_INTERVAL_S)
         return 1_024 * used_kib
 
     def _find_other_processes(self) -> Iterator[Path]:

@@ -657,3 +657,9 @@ def test_backup_from_before_the_clock_was_set_back_is_not_reported_as_new(health
     diagnostics["backup_error"] = backup_error
     (finding,) = checks.check_backups(healthy_survey)
     assert "before its clock was set back" in finding.text
+
+
+def test_exhausted_watches_are_a_problem_that_names_the_user(healthy_survey):
+    healthy_survey.nodes[1].diagnostics |= {"watch_memory_bytes": 200 << 20, "watches_exhausted_by": "user a"}
+    (finding,) = problems_and_warnings(healthy_survey)
+    assert (finding.level, "user a has the most" in finding.text) == (checks.PROBLEM, True)

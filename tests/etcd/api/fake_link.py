@@ -12,7 +12,7 @@ from tests.support.etcd.http2_client import REQUEST, Client
 
 def create_open_queues(rejections):
     """Call queues in which no call waits, so that they need no event loop."""
-    queues = create_call_queues(rejections, lambda: (0, 0))
+    queues = create_call_queues(rejections, lambda: (0, 0), (0, 0))
     for queue in queues.values():
         queue._remaining_starts, queue._advance_soon = 10**9, lambda: None
     return queues
@@ -32,7 +32,7 @@ class FakeLink:
         self.watch_callbacks = []
         self.requests = []
 
-    def watch(self, user, op, arguments, on_frame):
+    def watch(self, user, op, arguments, on_frame, client_id=None):
         self.watch_callbacks.append(on_frame)
         return len(self.watch_callbacks)
 

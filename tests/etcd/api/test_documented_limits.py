@@ -14,7 +14,7 @@ from danube_raft.errors import InvalidArgument
 from danube_raft.etcd.api import gateway, lease, monitoring, scrapes, service, snapshot
 from danube_raft.etcd.api.auth import calls, logins
 from danube_raft.etcd.api.flow import large_reads, node_link, reply_queue, turns
-from danube_raft.etcd.api.watches import progress, stream
+from danube_raft.etcd.api.watches import progress, shares, stream
 from danube_raft.etcd.grpc import limits as grpc_limits
 from danube_raft.kv import limits as kv_limits
 from danube_raft.kv.history import MAX_EVENTS_PER_COMPACTION
@@ -89,6 +89,7 @@ VALUES = {
     "Watches per connection": [CONFIG.watches_per_connection_max],
     "Polls of up to 4 KiB per connection": [CONFIG.watches_per_connection_max, CONFIG.waiting_max_commands],
     "Polls of up to 4 KiB per node": [CONFIG.waiting_max_commands],
+    "Watches per node, on both ports": [],
     "Prefixes per watch": [limits.MAX_WATCH_PREFIXES],
     "Credit of a watch": [CONFIG.watch_credit_max_bytes],
     "Clients that have written recently": [kv_limits.MAX_SESSIONS, kv_limits.MAX_SESSIONS_PER_ACCESS_KEY],
@@ -108,7 +109,7 @@ VALUES = {
     "Waiting [large reads]": [turns.MAX_WAITING_BYTES, turns.WAITING_OVERHEAD_BYTES],
     "Results that wait to be translated": [reply_queue.MAX_QUEUED_BYTES],
     "Restarts of a large read": [large_reads.MAX_RESTARTS],
-    "Watches": [stream.MAX_WATCHES_PER_PORT],
+    "Watches": [shares.MAX_WATCHES_PER_ETCD_PORT],
     "One revision in a watch": [grpc_limits.MAX_PORT_BUFFER_BYTES],
     "Pending progress requests of a stream": [progress.MAX_WAITING_PROGRESS_REQUESTS],
     "Unanswered requests of a stream": [stream.MAX_QUEUED_RESPONSES, lease.MAX_PENDING_RENEWALS],

@@ -25,6 +25,7 @@ from danube_raft.wire.client import (
     TIMEOUT_MS,
     VERSION,
 )
+from danube_raft.wire.watch_operations import WINDOW_MARKER_ID
 from tests.support.nodes.real_node import until
 
 
@@ -289,3 +290,12 @@ async def test_user_with_many_hosts_leaves_the_reserve_to_another(address, monke
             assert len(node.link._pending_requests) == heavy_count + 7
             for request_id in request_ids:
                 node.link.cancel(request_id)
+
+
+async def test_window_marker_returns_to_the_node(address):
+    with AbsentNode(address) as node:
+        node.put("k")
+        await node.start(1)
+        await node._socket.send_multipart([*node._envelope, pack_reply(WINDOW_MARKER_ID, 1, 3)])
+        ((_, op, *_, watch_id, lane_number),) = await node.receive(1)
+    assert (op, watch_id, lane_number) == ("watch_credit", WINDOW_MARKER_ID, 3)

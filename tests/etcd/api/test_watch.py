@@ -1,15 +1,18 @@
 """The Watch service, with the test in the role of the node."""
 
+import copy
+
 import pytest
 
 from danube_raft.config import Config
-from danube_raft.errors import Compacted, PermissionDenied
+from danube_raft.errors import Compacted, Overloaded, PermissionDenied
 from danube_raft.etcd.api.flow import response_memory
 from danube_raft.etcd.api.flow.node_link import CONNECTION_LOST_REPLY
-from danube_raft.etcd.api.watches import encoding, large_revision, progress, range_watch, starts, stream
+from danube_raft.etcd.api.watches import encoding, large_revision, progress, range_watch, shares, starts, stream
 from danube_raft.node.memory_budget import MAX_RESERVE_BYTES
 from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire.client import REPLY_RESULT
+from danube_raft.wire.watch_operations import WATCH_MEMORY_FULL
 from tests.etcd.api.event_loop import wait_until
 from tests.etcd.api.fake_link import (
     FakeLink,
@@ -21,6 +24,7 @@ from tests.etcd.api.fake_link import (
     reply_at,
     set_window,
 )
+from tests.support.etcd.http2_client import REQUEST, Client
 
 PATH = "/etcdserverpb.Watch/Watch"
 COMPACTED = (1, 1, Compacted.code, 1, 1, 1, 9, "compacted", 3)
@@ -158,7 +162,7 @@ async def test_too_many_pending_watch_requests_fail_call(monkeypatch):
 
 @pytest.mark.parametrize("frame", [error_reply(PermissionDenied), CONNECTION_LOST_REPLY, COMPACTED])
 async def test_watches_that_the_node_lacks_count_against_the_limit(monkeypatch, frame):
-    monkeypatch.setattr(stream, "MAX_WATCHES_PER_PORT", 2)
+    monkeypatch.setattr(shares, "MAX_WATCHES_PER_ETCD_PORT", 2)
     call = FakeNodeCall(PATH)
     for _ in range(3):
         call.send(create_request={"key": b"a"})
@@ -168,7 +172,7 @@ async def test_watches_that_the_node_lacks_count_against_the_limit(monkeypatch, 
     call.send(create_request={"key": b"a"})
     assert len(call.link.watch_callbacks) == 3
     call.client.server.connection_lost()
-    assert starts.start_limiter_for_link(call.link).watch_count == 0
+    assert starts.start_limiter_for_link(call.link).shares.total == 0
 
 
 async def test_compacted_watch_keeps_id_until_cancelled():
@@ -295,3 +299,62 @@ async def test_events_are_serialized_once_for_all_watches(monkeypatch):
     assert [
         (response.watch_id, [event.kv.value for event in response.events]) for response in call.take_responses()
     ] == [(number, values) for values in ([b"shared"] * 2, [b"second"]) for number in range(10)]
+
+
+def open_another_call(call, metadata=()):
+    """A call on a new connection to the same port."""
+    other = copy.copy(call)
+    other.client = Client(call.router.serve)
+    other.stream_id = other.client.request(headers=(*(dict(REQUEST) | {":path": PATH}).items(), *metadata), end=False)
+    other._read_offset = 0
+    return other
+
+
+@pytest.mark.parametrize(("tokens", "is_served"), [((), True), (("a.1", "b.1"), True), (("a.1", "a.2"), False)])
+async def test_reserve_of_the_port_serves_only_another_user(monkeypatch, tokens, is_served):
+    monkeypatch.setattr(shares, "MAX_WATCHES_PER_ETCD_PORT", 40)
+    first_call = FakeNodeCall(PATH)
+    heavy, other = (open_another_call(first_call, [("token", token)] if token else ()) for token in tokens or ("", ""))
+    for _ in range(45):
+        heavy.send(create_request={"key": b"a"})
+    assert len(heavy.link.watch_callbacks) == 40
+    other.send(create_request={"key": b"b"})
+    assert len(heavy.link.watch_callbacks) == 40 + is_served
+
+
+async def test_lack_of_memory_rejects_new_watches_and_retries_open_ones(monkeypatch):
+    monkeypatch.setattr(shares, "REJECTION_S", 60)
+    no_memory = (1, 1, Overloaded.code, 1, 1, 1, 1, "no memory", WATCH_MEMORY_FULL)
+    call = call_with_watches()
+    call.send(create_request={"key": b"a"})
+    call.link.watch_callbacks[1](no_memory)
+    call.send(create_request={"key": b"a"})
+    assert [each.cancel_reason for each in call.take_responses()] == ["etcdserver: too many requests: no memory"] * 2
+    assert len(call.link.watch_callbacks) == 2
+
+    call.link.watch_callbacks[0](no_memory)
+    await wait_until(lambda: len(call.link.watch_callbacks) == 3)
+    assert call.take_responses() == []
+
+
+async def test_watches_of_a_closed_call_are_canceled_in_batches(monkeypatch):
+    monkeypatch.setattr(stream, "MAX_CANCELS_IN_FLIGHT", 2)
+    call = call_with_watches(5)
+    call.client.server.connection_lost()
+    assert starts.start_limiter_for_link(call.link).shares.total == 0
+    for cancel_count in 2, 4:
+        assert len(call.link.one_way_requests) == cancel_count
+        call.link.requests.pop()[2](reply())
+    assert sorted(call.link.one_way_requests) == [("watch_cancel", number) for number in range(1, 6)]
+    assert call.link.requests == []
+
+
+async def test_progress_query_of_many_watches_is_sent_in_batches(monkeypatch):
+    monkeypatch.setattr(progress, "MAX_WATCH_POSITIONS", 1)
+    monkeypatch.setattr(progress, "MAX_BATCHES_IN_FLIGHT", 2)
+    call = call_with_watches(5)
+    call.send(progress_request={})
+    for _ in range(5):
+        assert len(call.link.requests) <= 2
+        reply_with_positions(call, 5, 5)
+    assert take_ids_and_revisions(call) == [(-1, 5)]

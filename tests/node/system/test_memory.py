@@ -5,7 +5,7 @@ import resource
 
 import pytest
 
-from danube_raft.node.system.memory import SURVEY_INTERVAL_S, MemoryLimit, NodeMemory, SystemMemory, read_counters
+from danube_raft.node.system.memory import MIN_SURVEY_INTERVAL_S, MemoryLimit, NodeMemory, SystemMemory, read_counters
 from tests.node.system.kernel_files import write_files
 
 V1_UNLIMITED = 9223372036854771712
@@ -135,5 +135,5 @@ def test_node_memory_counts_its_own_processes_and_shared_pages_once(tmp_path):
     write_process("log", "dr-log", 30)
     write_process("exited", "dr-consensus", 100)
     assert memory.read_used_bytes() == 2_031 * 1_024
-    now_s = SURVEY_INTERVAL_S
+    now_s = MIN_SURVEY_INTERVAL_S
     assert memory.read_used_bytes() == 2_131 * 1_024

@@ -58,6 +58,7 @@ from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.declarations import READ, WRITE
 from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES, MAX_COMMAND_BYTES, MAX_REQUEST_DURATION_MS
 from danube_raft.wire.operations import OPERATIONS
+from danube_raft.wire.watch_operations import WINDOW_MARKER_ID, WatchCreditOp
 
 _WRITE_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == WRITE)
 _READ_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == READ)
@@ -332,14 +333,16 @@ class NodeLink:
 
     # ---------------------------------------------------------------- watches
 
-    def watch(self, user: bytes, op: str, arguments: WireArray, callback: ReplyCallback) -> int:
+    def watch(
+        self, user: bytes, op: str, arguments: WireArray, callback: ReplyCallback, client_id: int | None = None
+    ) -> int:
         """Start a watch and return its ID. `callback` receives its responses until `remove_watch` is called."""
         request_id = next(self._request_ids)
         self._watches[request_id] = callback
-        if self._queued_bytes >= MAX_QUEUE_BYTES and not self._fits_reserve(user, None, REQUEST_OVERHEAD_BYTES):
+        if self._queued_bytes >= MAX_QUEUE_BYTES and not self._fits_reserve(user, client_id, REQUEST_OVERHEAD_BYTES):
             self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._fail_watch, request_id)
         else:
-            self._enqueue_watch_request(user, op, request_id, arguments)
+            self._enqueue_watch_request(user, op, request_id, arguments, client_id)
         return request_id
 
     def _fail_watch(self, request_id: int) -> None:
@@ -354,9 +357,12 @@ class NodeLink:
         """Ignore all further frames of a watch."""
         self._watches.pop(request_id, None)
 
-    def _enqueue_watch_request(self, user: bytes, op: str, request_id: int, arguments: WireArray) -> None:
+    def _enqueue_watch_request(
+        self, user: bytes, op: str, request_id: int, arguments: WireArray, client_id: int | None = None
+    ) -> None:
         """Send a watch request, which is not tracked as pending."""
-        fields = (VERSION, op, request_id, None, None, None, None, None, None, *arguments)
+        serial = 1 if client_id else None
+        fields = (VERSION, op, request_id, None, None, None, client_id, serial, None, *arguments)
         packed = self._pack(fields)
         request = PendingRequest(request_id, user, fields, packed, len(packed) + REQUEST_OVERHEAD_BYTES)
         self._move(request, self._send_queue)
@@ -436,6 +442,8 @@ class NodeLink:
             if (request := self._pending_requests.get(request_id)) is None:
                 if (callback := self._watches.get(request_id)) is not None:
                     _invoke_reply_callback(callback, reply)
+                elif request_id == WINDOW_MARKER_ID and not status:
+                    self.send_one_way(b"", WatchCreditOp.declaration.name, WINDOW_MARKER_ID, *reply[REPLY_RESULT:])
             elif status == _OVERLOADED:
                 self._add_to_backlog(request)
                 if request.slot is not None:

@@ -14,7 +14,7 @@ connection, and needs no leader.
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
@@ -26,6 +26,8 @@ from danube_raft.wire.watch_operations import WatchPositionsOp
 
 MAX_WAITING_PROGRESS_REQUESTS: Final = 1_000
 """Progress requests of one call that wait for a query. Further requests share their responses."""
+MAX_BATCHES_IN_FLIGHT: Final = 20
+"""Requests of one query that the node has at a time, because the requests of other clients wait behind them."""
 MAX_QUERY_ATTEMPTS: Final = 5
 """Queries for one progress request. A query is repeated if an event or a new watch has overtaken its result."""
 
@@ -40,6 +42,7 @@ class _WatchProgressQuery:
         self._on_synced = on_synced
         self._on_done = on_done
         self._in_flight_count = 0
+        self.unsent_batches: deque[tuple[bytes, list[RangeWatch]]] = deque()
 
     @property
     def is_running(self) -> bool:
@@ -55,10 +58,15 @@ class _WatchProgressQuery:
 
         for user, user_watches in watches_by_user.items():
             for start_index in range(0, len(user_watches), MAX_WATCH_POSITIONS):
-                batch = user_watches[start_index : start_index + MAX_WATCH_POSITIONS]
-                query = WatchPositionsOp(watches=tuple([watch.node_watch_id for watch in batch]))
-                self._in_flight_count += 1
-                batch[0].link.request(user, query.declaration.name, query, partial(self._receive, batch, query))
+                self.unsent_batches.append((user, user_watches[start_index : start_index + MAX_WATCH_POSITIONS]))
+        self._send_batches()
+
+    def _send_batches(self) -> None:
+        while self.unsent_batches and self._in_flight_count < MAX_BATCHES_IN_FLIGHT:
+            user, batch = self.unsent_batches.popleft()
+            query = WatchPositionsOp(watches=tuple([watch.node_watch_id for watch in batch]))
+            self._in_flight_count += 1
+            batch[0].link.request(user, query.declaration.name, query, partial(self._receive, batch, query))
 
     def _receive(self, batch: list[RangeWatch], query: WatchPositionsOp, reply: WireReply) -> None:
         self._in_flight_count -= 1
@@ -71,6 +79,7 @@ class _WatchProgressQuery:
                 if position == revision and watch.node_watch_id == node_watch_id
             ]
             self._on_synced(synced_watches, revision)
+        self._send_batches()
         if not self._in_flight_count:
             self._on_done()
 
@@ -95,6 +104,13 @@ class ProgressNotifier:
         """An ordered set."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_notification_due = False
+
+    def close(self) -> None:
+        """Send no further query or notification."""
+        self._on_demand_query.unsent_batches.clear()
+        self._periodic_query.unsent_batches.clear()
+        self._subscribed_watches.clear()
+        self._stop_timer()
 
     # ---------------------------------------------------------------- on request
 
@@ -165,7 +181,11 @@ class ProgressNotifier:
     def unsubscribe(self, watch: RangeWatch) -> None:
         """Stop the notifications of this watch, if it has any."""
         self._subscribed_watches.pop(watch, None)
-        if not self._subscribed_watches and self._timer is not None:
+        if not self._subscribed_watches:
+            self._stop_timer()
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
             self._timer.cancel()
             self._timer = None
             self._is_notification_due = False

@@ -15,9 +15,10 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
+from collections.abc import Hashable
 from typing import Any, Final, Protocol
 
-from danube_raft.errors import Compacted, Unauthenticated
+from danube_raft.errors import Compacted, Overloaded, Unauthenticated
 from danube_raft.etcd.api.records import (
     ACCESS_DENIED_CODES,
     LOGIN_ERRORS,
@@ -30,6 +31,7 @@ from danube_raft.etcd.api.request_limits import GRPC_OVERHEAD_BYTES
 from danube_raft.etcd.api.service import INTERNAL_SUPERUSER, NODE_REQUEST_TIMEOUT_MS, READ_BARRIER, Client
 from danube_raft.etcd.api.watches import encoding
 from danube_raft.etcd.api.watches.large_revision import LargeRevision
+from danube_raft.etcd.api.watches.shares import TOO_MANY_REQUESTS
 from danube_raft.etcd.api.watches.starts import WatchStarts
 from danube_raft.etcd.grpc.call import GrpcCall, Rpc
 from danube_raft.kv.events import event_revision
@@ -41,11 +43,12 @@ from danube_raft.wire.client import (
     EventsFrame,
     ProgressFrame,
     WireReply,
+    read_error,
     read_watch_frame,
 )
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, WATCH_CREDIT_BYTES
 from danube_raft.wire.records import WireEvent
-from danube_raft.wire.watch_operations import WatchCancelOp, WatchCreditOp, WatchKeyOp, WatchRangeOp
+from danube_raft.wire.watch_operations import WATCH_MEMORY_FULL, WatchCancelOp, WatchCreditOp, WatchKeyOp, WatchRangeOp
 
 RESTART_DELAY_S = 0.2
 """Pause before a watch restarts."""
@@ -72,11 +75,25 @@ def _translate_watch(request: Any) -> WatchKeyOp | WatchRangeOp:
     return WatchRangeOp(start=truncate_range_bound(start), end=to_range_end(end), **flags)
 
 
+def _describe_lack_of_memory(reply: WireReply) -> str:
+    """The text for the client if the node lacks the memory for a watch, otherwise an empty string.
+
+    That rejects a create request. A watch that the client already has is retried instead.
+    """
+    if reply[REPLY_STATUS] != Overloaded.code:
+        return ""
+    error = read_error(reply)
+    return f"{TOO_MANY_REQUESTS}: {error.message}" if error.details == WATCH_MEMORY_FULL else ""
+
+
 class WatchOwner(Protocol):
     """The Watch call that a watch belongs to. `WatchStream` implements and documents these members."""
 
     call: Rpc
     client: Client
+    connection_id: int
+    share_holder: Hashable
+    is_closed: bool
     start_limiter: WatchStarts
     watches_by_id: dict[int, RangeWatch]
     watches_awaiting_credit: set[RangeWatch]
@@ -148,6 +165,8 @@ class RangeWatch:
 
     def start(self) -> None:
         """Queue the start or restart of the watch at the node."""
+        if self._stream.is_closed:
+            return
         self.is_starting = True
         self._stream.start_limiter.add(self._stream, self)
 
@@ -164,7 +183,8 @@ class RangeWatch:
         self.user = client.user_for_watch(is_resumed=self.was_create_response_sent)
         if self._has_passed_read_barrier and not self.was_create_response_sent:
             self.user = EXTRA_ATTEMPT + self.user
-        self.node_watch_id = self.link.watch(self.user, operation.declaration.name, operation, self._receive)
+        name = operation.declaration.name
+        self.node_watch_id = self.link.watch(self.user, name, operation, self._receive, self._stream.connection_id)
 
     def _restart_after_read_barrier(self) -> None:
         """Restart once the node has caught up, because it may not have applied a new token or permission."""
@@ -224,7 +244,7 @@ class RangeWatch:
             return
 
         first_frame = buffered_frames[0]
-        if reason := self._cancel_reason(first_frame):
+        if reason := self._cancel_reason(first_frame) or _describe_lack_of_memory(first_frame):
             self._stream.remove(self)
             self._stream.send(**rejection_fields(reason))
             return
@@ -240,6 +260,8 @@ class RangeWatch:
     def _receive(self, reply: WireReply) -> None:
         if self.is_starting:
             self._release_start_limiter_slot()
+        if self._stream.is_closed:
+            return
         if reply[REPLY_STATUS]:
             self._unregister()
             if self._needs_new_login(reply):
@@ -253,6 +275,10 @@ class RangeWatch:
         is_first_frame = not self._frames_awaiting_create_response
         if is_first_frame and reply[REPLY_STATUS] in ACCESS_DENIED_CODES and not self._has_passed_read_barrier:
             self._restart_after_read_barrier()
+        elif is_first_frame and (reason := _describe_lack_of_memory(reply)):
+            self._stream.start_limiter.shares.record_rejection(self._stream.share_holder, reason)
+            self._frames_awaiting_create_response.append(reply)
+            self._stream.send_queued_responses()
         elif is_first_frame and reply[REPLY_STATUS] not in (0, Compacted.code) and not self._cancel_reason(reply):
             self._restart_later()
         else:

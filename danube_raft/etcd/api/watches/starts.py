@@ -13,6 +13,8 @@ from collections import OrderedDict
 from typing import Final, Protocol
 from weakref import WeakKeyDictionary
 
+from danube_raft.etcd.api.watches.shares import WatchShares
+
 MAX_STARTS_IN_FLIGHT: Final = 100
 
 
@@ -30,8 +32,8 @@ class WatchStarts:
         self._starting_watches: set[StartableWatch] = set()
         self._queues_by_call: OrderedDict[object, OrderedDict[StartableWatch, None]] = OrderedDict()
         """By call, and never empty. The first call is next."""
-        self.watch_count = 0
-        """The watches of all calls, which the calls count. It includes those that are waiting to restart."""
+        self.shares = WatchShares()
+        """The watches of all calls, which the calls count."""
 
     def add(self, call: object, watch: StartableWatch) -> None:
         """Start a watch now, or queue it if the window is full."""

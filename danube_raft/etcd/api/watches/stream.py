@@ -15,21 +15,23 @@ from collections import deque
 from typing import Any, Final
 
 from danube_raft.etcd.api import messages
+from danube_raft.etcd.api.flow.client_ids import assign_client_id
 from danube_raft.etcd.api.records import HEADER_IDS
 from danube_raft.etcd.api.service import Client
 from danube_raft.etcd.api.watches.encoding import encode_header
 from danube_raft.etcd.api.watches.progress import ProgressNotifier
 from danube_raft.etcd.api.watches.range_watch import NO_WATCH_ID, RangeWatch, rejection_fields
+from danube_raft.etcd.api.watches.shares import TOO_MANY_REQUESTS, find_user
 from danube_raft.etcd.api.watches.starts import start_limiter_for_link
 from danube_raft.etcd.grpc.call import GrpcCall, Rpc, Status
 from danube_raft.etcd.grpc.exchange import ignore
 from danube_raft.kv.watches import LARGE_EVENT_BYTES
+from danube_raft.wire.watch_operations import WatchCancelOp
 
-MAX_WATCHES_PER_PORT: Final = 200_000
-"""Watches of all clients of this port. One call may have all of them, because the Go client opens only one."""
+MAX_CANCELS_IN_FLIGHT: Final = 1_000
+"""The watches of a closed call are canceled in batches, because the requests of other clients wait behind them."""
 MAX_QUEUED_RESPONSES: Final = 40_000
 """Create and cancel requests of one call that await their response, beyond one per watch. One more fails the call."""
-TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"
 GO_CLIENT_HEADER: Final = "client-api-version"
 """The metadata that etcd's Go client adds to every call."""
 
@@ -40,6 +42,9 @@ class WatchStream:
     def __init__(self, call: Rpc, client: Client) -> None:
         self.client = client
         self.call = call
+        self.connection_id = assign_client_id(call.exchange.connection)
+        self.share_holder = find_user(client, self.connection_id)
+        self.is_closed = False
         self.start_limiter = start_limiter_for_link(client.link)
         self.watches_by_id: dict[int, RangeWatch] = {}
         self.watches_awaiting_credit: set[RangeWatch] = set()
@@ -95,7 +100,7 @@ class WatchStream:
             return
         watch = RangeWatch(self, request.watch_id or self._allocate_id(), request)
         self.watches_by_id[watch.id] = watch
-        self.start_limiter.watch_count += 1
+        self.start_limiter.shares.count(self.share_holder, 1)
         self._response_queue.append(watch)
         if request.progress_notify:
             self._progress_notifier.subscribe(watch)
@@ -109,9 +114,7 @@ class WatchStream:
             return "mvcc: watcher range is empty"
         if request.watch_id and request.watch_id in self.watches_by_id:
             return "mvcc: duplicate watch ID provided on the WatchStream"
-        if self.start_limiter.watch_count >= MAX_WATCHES_PER_PORT:
-            return TOO_MANY_REQUESTS
-        return ""
+        return self.start_limiter.shares.find_rejection(self.share_holder)
 
     def _allocate_id(self) -> int:
         while self._next_id in self.watches_by_id:
@@ -161,7 +164,7 @@ class WatchStream:
         """Close a watch and free its id."""
         watch.close()
         if self.watches_by_id.pop(watch.id, None) is not None:
-            self.start_limiter.watch_count -= 1
+            self.start_limiter.shares.count(self.share_holder, -1)
         self.watches_awaiting_credit.discard(watch)
         self._progress_notifier.unsubscribe(watch)
 
@@ -183,8 +186,25 @@ class WatchStream:
 
     def close(self) -> None:
         """Close all watches, because the call is over."""
+        self.is_closed = True
         self.start_limiter.drop_queued_watches(self)
-        for watch in list(self.watches_by_id.values()):
-            self.remove(watch)
         self._response_queue.clear()
         self.call.on_message = ignore
+        self._progress_notifier.close()
+
+        # The client may already be resuming the watches on a new call.
+        watches = list(self.watches_by_id.values())
+        self.start_limiter.shares.count(self.share_holder, -len(watches))
+        self.watches_by_id.clear()
+        self.watches_awaiting_credit.clear()
+        self._close_watches(watches)
+
+    def _close_watches(self, watches: list[RangeWatch]) -> None:
+        """Close one batch, and the next when the node has responded to a request that follows the batch."""
+        for watch in watches[-MAX_CANCELS_IN_FLIGHT:]:
+            watch.close()
+        user = watches[-1].user if watches else b""
+        del watches[-MAX_CANCELS_IN_FLIGHT:]
+        if watches:
+            request = WatchCancelOp(watch=0)
+            self.client.link.request(user, request.declaration.name, request, lambda _: self._close_watches(watches))

@@ -20,6 +20,7 @@ from danube_raft.config import MIB, NEVER
 from danube_raft.errors import NoSpace, Overloaded
 from danube_raft.node.condition import LOW_MEMORY, choose_memory_remedy
 from danube_raft.node.kv_server.background.jobs import JobService
+from danube_raft.node.kv_server.data.watch_memory import WatchMemory
 from danube_raft.node.kv_server.service import Replica, Service, Stage
 from danube_raft.node.memory_budget import (
     PINNED_DIVISOR,
@@ -66,6 +67,7 @@ class MemoryMonitor(Service):
         """The size of this node's writes in flight up to which `check_growth` need not be called."""
         self.wakeup_applied_bytes_threshold = NEVER
         """The handler wakes this service when `Replica.applied_bytes` reaches this value."""
+        self.watches = WatchMemory(replica, self.read_limit)
         self._replica = replica
         self._host = host
         self._jobs = jobs
@@ -93,9 +95,22 @@ class MemoryMonitor(Service):
         return max(1, int(self.capacity_bytes / memory_per_quota_byte(machine.quota_used_bytes, machine.memory_bytes)))
 
     @property
+    def _is_filled_by_watches(self) -> bool:
+        """Whether the store could still grow on this node if it had fewer watches."""
+        if self._limit is None or self._limiting_node_id != self._replica.identity.node_id:
+            return False
+        is_store_full = self._replica.machine.memory_bytes >= largest_store_bytes(self._limit.limit_bytes)
+        return self.watches.exceeds_allowance and not is_store_full
+
+    @property
     def _fault_details(self) -> tuple[int, float, str]:
         machine = self._replica.machine
         remedy = choose_memory_remedy(len(machine.leases), machine.memory_bytes)
+        if self._is_filled_by_watches:
+            remedy = (
+                f"watches take about {self.watches.total_bytes // MIB} MiB: find their user with "
+                "`danube-raft top --sort watches` and close them, or give that node more memory"
+            )
         return self._limiting_node_id, self._reported_capacity_bytes / MIB, remedy
 
     def read_limit(self) -> MemoryLimit | None:

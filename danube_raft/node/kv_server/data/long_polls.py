@@ -6,6 +6,8 @@ outlast their connections, so beyond `waiting_max_commands` a node exempts only 
 
     exempt polls < waiting_max_commands + 2 * open connections
 
+A parked poll with many prefixes takes as much memory as several watches, and counts in `watch_memory.py`.
+
 A node that is partitioned or lags has no events either. While a poll with `current` is parked, the node therefore runs
 the ReadIndex rounds of `watch_heartbeats.py`. It rejects such polls if it has completed no round for longer than an
 election takes, so that their clients fail over.
@@ -26,6 +28,7 @@ from danube_raft.node.kv_server.clients.queues import MAX_EXEMPT_REQUEST_BYTES, 
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.data.key_waiters import KeyWaiters
 from danube_raft.node.kv_server.data.reads import ReadQueue, ReadService
+from danube_raft.node.kv_server.data.watch_memory import estimate_watch_bytes
 from danube_raft.node.kv_server.data.watches import WatchService, select_events
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.wire.client import CONSISTENCY, STALE
@@ -41,14 +44,16 @@ CURVE_CONNECTION_MS = 3
 """What a new connection costs a node. If all polls moved at once, lease renewals would wait behind their handshakes."""
 FLEET_CONNECTIONS = 2_500
 """Each further connection counts three times, because the renewals of so many clients need most of the handshakes."""
+MAX_UNCOUNTED_PREFIXES = 4
 LAG_MESSAGE = "this node has lost its leader or lags, so its events may be late; try another node"
 
-_Wait = tuple[int, int, int, int]
-"""The revision after which a poll waits, its arrival time, its own revision, and since when its client has waited for
-a round. Both times are NEVER without `current`."""
+_Wait = tuple[int, int, int, int, int]
+"""The revision after which a poll waits, its arrival time, its own revision, since when its client has waited for a
+round, and the memory for which it is counted. Both times are NEVER without `current`."""
 _ARRIVED_AT: Final = 1
 _OWN_REVISION: Final = 2
 _WAITING_SINCE: Final = 3
+_COUNTED_BYTES: Final = 4
 
 
 class LongPollService(Service):
@@ -123,11 +128,18 @@ class LongPollService(Service):
             return
 
         replica.authorize(request)
+        counted_bytes = 0
+        if isinstance(op.prefixes, tuple) and len(op.prefixes) > MAX_UNCOUNTED_PREFIXES:
+            counted_bytes = estimate_watch_bytes(request, len(op.prefixes))
+            self._watches.memory.check(request.user, counted_bytes, now)
         if op.current:
-            wait = (after_revision, request.arrived_at, op.after_revision, self._find_start_of_wait(request))
+            waiting_since = self._find_start_of_wait(request)
+            wait = (after_revision, request.arrived_at, op.after_revision, waiting_since, counted_bytes)
         else:
-            wait = (after_revision, NEVER, op.after_revision, NEVER)
+            wait = (after_revision, NEVER, op.after_revision, NEVER, counted_bytes)
         self.parked.wait(wait, request, selection.prefixes, replica.machine.revision)
+        if counted_bytes:
+            self._watches.memory.add(request.user, counted_bytes)
         self._count(request, 1)
         if op.current:
             # The rounds must not stop between this poll and the client's next.
@@ -189,7 +201,9 @@ class LongPollService(Service):
 
     def _retry(self, polls: list[tuple[_Wait, ClientRequest]], scanned_revision: int) -> None:
         """Queue polls that have no events up to `scanned_revision`."""
-        for (after_revision, *_), request in polls:
+        for (after_revision, *_, counted_bytes), request in polls:
+            if counted_bytes:
+                self._watches.memory.release(request.user, counted_bytes)
             self._read_queue.add(request, partial(self._complete_or_park, max(after_revision, scanned_revision)))
 
     def _reject_if_lagging(self, now: int) -> None:
@@ -199,7 +213,9 @@ class LongPollService(Service):
         self._check_lag_at = heartbeats.confirmed_at + election_ms + LAG_MARGIN_MS
         if now >= self._check_lag_at:
             self._check_lag_at = now + HEARTBEAT_INTERVAL_MS if now < heartbeats.needed_until else NEVER
-            for _, request in self.parked.pop_matching(lambda wait: wait[_WAITING_SINCE] + election_ms <= now):
+            for wait, request in self.parked.pop_matching(lambda wait: wait[_WAITING_SINCE] + election_ms <= now):
+                if wait[_COUNTED_BYTES]:
+                    self._watches.memory.release(request.user, wait[_COUNTED_BYTES])
                 self._count(request, -1)
                 self._replica.reject(request, NoLeader(LAG_MESSAGE))
 

@@ -7,7 +7,8 @@ watch with an error if it receives no credit for too long. Closing a connection 
 of the node's own processes need no keep-alives, because a send on a Unix socket shows whether its peer is gone.
 
 Each event-loop iteration sends a bounded number of bytes and scans a bounded number of past events. The remainder is
-deferred to later iterations.
+deferred to later iterations, and so is the remainder of a sweep over all watches. `watch_lanes.py` keeps that work from
+delaying users with few watches, and `watch_memory.py` limits the number of watches.
 
 A node without a leader can lag indefinitely, so it withholds progress marks until it has a leader. A client that
 receives nothing fails over to another node. Exceptions are watches with the consistency level `stale`, and the etcd
@@ -32,12 +33,14 @@ from danube_raft.config import NEVER
 from danube_raft.errors import DanubeRaftError, InvalidArgument, Overloaded, Timeout
 from danube_raft.kv.event_index import EventIndex
 from danube_raft.kv.events import EventOptions, check_events_retained, compacted_error
-from danube_raft.kv.watches import Watches
+from danube_raft.kv.watches import MIN_FRAME_COST_BYTES
 from danube_raft.node.condition import Ability
 from danube_raft.node.handler import INTERNAL_IDENTITY_PREFIX, Envelope
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.clients.usage import RequestOrigin
+from danube_raft.node.kv_server.data.watch_lanes import WINDOW_BYTES, Lane, Lanes
+from danube_raft.node.kv_server.data.watch_memory import WatchMemory, estimate_watch_bytes
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.system.host import UNIX_PEER, Host
 from danube_raft.wire.client import CONSISTENCY, FRAME_PROGRESS, REQUEST_ID, STALE, STATUS_OK, ProgressFrame
@@ -45,6 +48,7 @@ from danube_raft.wire.declarations import EmptyResult, Operation
 from danube_raft.wire.permissions import shared_prefix
 from danube_raft.wire.status import KvStatus
 from danube_raft.wire.watch_operations import (
+    WINDOW_MARKER_ID,
     OpenWatchOp,
     Prefixes,
     WatchCancelOp,
@@ -60,6 +64,8 @@ from danube_raft.wire.watch_operations import (
 OVERFLOW_ERROR_RETRY_MS = 100
 LARGE_EVENT_TIMEOUT_MS = 2_000
 """How long other watches wait for the clients that are receiving a large event."""
+MAX_VISITS_PER_ITERATION = 5_000
+"""The watches of one lane that an iteration visits for a check of their permissions, or for progress marks."""
 NO_REVISION = -1
 """A sentinel that is never a valid revision."""
 
@@ -91,6 +97,8 @@ def select_events(op: OpenWatchOp | WatchPollOp) -> tuple[Prefixes, EventOptions
 @dataclass(slots=True)
 class _OpenWatch:
     request: ClientRequest
+    lane: Lane
+    size_bytes: int
     last_keep_alive_at: int
     last_progress_revision: int
     is_from_etcd_port: bool
@@ -107,13 +115,18 @@ class _OpenWatch:
 class WatchService(Service):
     """All watches on the client port of a node."""
 
-    def __init__(self, replica: Replica, access: Access, host: Host) -> None:
+    def __init__(self, replica: Replica, access: Access, host: Host, memory: WatchMemory) -> None:
         self._replica = replica
         self._access = access
         self._host = host
         self._config = replica.config
         self._replies = replica.replies
-        self._watches = Watches(replica.machine.history)
+        self.memory = memory
+        self._lanes = Lanes(replica.machine.history)
+        self._used_lanes: list[Lane] = []
+        """The lanes that have watches."""
+        self._etcd_process_identity = b""
+        self._swept_internal_identities: set[bytes] = set()
         self._open_watches: dict[WatchKey, _OpenWatch] = {}
         self._watch_keys_by_connection: dict[bytes, set[WatchKey]] = {}
         self._overflowed_watches: dict[WatchKey, None] = {}
@@ -134,11 +147,12 @@ class WatchService(Service):
         self._expire_large_events_at = NEVER
 
     def discarding_state(self) -> None:
-        self._watches.detach()
+        for lane in self._lanes.all:
+            lane.watches.detach()
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
         """Resume every watch from its cursor in the new state. A watch that cannot resume fails."""
-        self._watches.attach(self._replica.machine.history)
+        self._lanes.attach(self._replica.machine.history)
         self._delivered_revision = NO_REVISION
         self._last_seen_users_change_count = NO_REVISION
         self._has_unsent_events = bool(self._open_watches)
@@ -162,7 +176,7 @@ class WatchService(Service):
     @property
     def index(self) -> EventIndex:
         """The index of past events, which polls share."""
-        return self._watches.index
+        return self._lanes.all[0].watches.index
 
     def find_origin(self, envelope: Envelope, request_id: int) -> RequestOrigin | None:
         """Return the request that opened a watch, or None if there is no such watch."""
@@ -191,14 +205,27 @@ class WatchService(Service):
             if not is_exempt:
                 raise Overloaded(f"this connection has reached the limit of {len(connection_watches)} watches")
 
+        user = self._access.find_user(request)
+        prefix_count = len(prefixes) if isinstance(prefixes, tuple) else 1
+        size_bytes = estimate_watch_bytes(request, prefix_count, is_from_etcd_port)
+        self.memory.check(user, size_bytes, now)
+        if key in self._open_watches:
+            raise InvalidArgument("a watch with this ID is already open")
+        is_relayed = is_from_etcd_port and connection.startswith(INTERNAL_IDENTITY_PREFIX)
+        if is_relayed:
+            self._etcd_process_identity = connection
+        lane = self._lanes.choose(user, is_relayed)
+
         initial_credit_bytes = min(op.credit_bytes, self._config.watch_credit_max_bytes)
         if from_revision is not None and not is_from_etcd_port:
             # Like etcd, the etcd port serves the events of its compaction revision without previous records.
             check_events_retained(self._replica.machine.history, event_options, from_revision - 1)
-        first_revision = self._watches.add(key, prefixes, from_revision, initial_credit_bytes, event_options)
+        first_revision = lane.watches.add(key, prefixes, from_revision, initial_credit_bytes, event_options)
         progress_revision = min(first_revision - 1, self._revision)
-        watch = _OpenWatch(request, now, progress_revision, is_from_etcd_port)
+        watch = _OpenWatch(request, lane, size_bytes, now, progress_revision, is_from_etcd_port)
         self._open_watches[key] = watch
+        self.memory.add(user, size_bytes)
+        self._count_watch(watch, user, 1)
 
         if is_from_etcd_port and first_revision <= self._revision:
             self._replaying_watches[key] = self._revision
@@ -211,15 +238,28 @@ class WatchService(Service):
         self.wake()
         self._send_progress_notification(key, watch)
 
+    def _count_watch(self, watch: _OpenWatch, user: Hashable, change: int) -> None:
+        if watch.is_from_etcd_port:
+            self.memory.etcd_port_watch_count += change
+        lane = watch.lane
+        was_used = lane.count > 0
+        self._lanes.count_watch(lane, user, change)
+        if not (was_used and lane.count):
+            self._used_lanes = [each for each in self._lanes.all if each.count]
+
     def add_flow_control_credit(self, request: ClientRequest, now: int) -> None:
         op = request.parse(WatchCreditOp)
         key = (request.envelope, op.watch)
         watch = self._open_watches.get(key)
         if watch is not None:
             watch.last_keep_alive_at = now
-            self._watches.add_credit(key, op.credit_bytes, self._config.watch_credit_max_bytes)
-            self._has_unsent_events = True
-            self.wake()
+            watch.lane.watches.add_credit(key, op.credit_bytes, self._config.watch_credit_max_bytes)
+        elif op.watch == WINDOW_MARKER_ID and request.envelope == (self._etcd_process_identity,):
+            self._lanes.all[op.credit_bytes % len(self._lanes.all)].record_returned_marker()
+        else:
+            return
+        self._has_unsent_events = True
+        self.wake()
 
     def cancel(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         self.drop_watch((request.envelope, request.parse(WatchCancelOp).watch))
@@ -242,16 +282,20 @@ class WatchService(Service):
         requests = self._watch_position_requests
         self._watch_position_requests = []
         for request in requests:
-            watch_ids = request.parse(WatchPositionsOp).watches
+            keys = [(request.envelope, watch_id) for watch_id in request.parse(WatchPositionsOp).watches]
             progress_revisions = [
-                self._watches.progress_revision((request.envelope, watch_id)) for watch_id in watch_ids
+                None if watch is None else watch.lane.watches.progress_revision(key)
+                for key, watch in zip(keys, map(self._open_watches.get, keys), strict=True)
             ]
             self._replica.respond(request, WatchPositionsResult(progress_revisions))
 
     def drop_watch(self, key: WatchKey) -> None:
         """Close a watch, if it is open, without notifying its client."""
-        if self._open_watches.pop(key, None) is not None:
-            self._watches.remove(key)
+        if (watch := self._open_watches.pop(key, None)) is not None:
+            user = self._access.find_user(watch.request)
+            watch.lane.watches.remove(key)
+            self.memory.release(user, watch.size_bytes)
+            self._count_watch(watch, user, -1)
             self._replaying_watches.pop(key, None)
             connection_watches = self._watch_keys_by_connection[_connection_id(key)]
             connection_watches.discard(key)
@@ -301,7 +345,7 @@ class WatchService(Service):
 
     def tick(self, now: int) -> None:
         """Send new events as credit allows, and send progress marks."""
-        self._deliver_events(now)
+        resume_at = self._deliver_events(now)
         self._respond_with_watch_revisions()
 
         if not self._open_watches:
@@ -314,15 +358,18 @@ class WatchService(Service):
         if self._has_unsent_events:
             self.wake()
         else:
-            self.wake(min(self._next_progress_check_at, self._notify_overflow_at))
+            self.wake(min(self._next_progress_check_at, self._notify_overflow_at, resume_at))
         self.wake(self._expire_large_events_at)
         if self._watches_notified_of_overflow:
             # The next iteration shows whether the errors were sent.
             self.wake(now + 1)
 
-    def _deliver_events(self, now: int) -> None:
+    def _deliver_events(self, now: int) -> int:
+        """Serve each lane. Returns the time at which the next paused lane resumes."""
         if self._replica.machine.users.change_count != self._last_seen_users_change_count:
-            self._check_permissions()
+            self._last_seen_users_change_count = self._replica.machine.users.change_count
+            for lane in self._used_lanes:
+                lane.unchecked_keys = lane.watches.list_keys()
         has_new_revision = self._revision != self._delivered_revision
         self._delivered_revision = self._revision
 
@@ -331,58 +378,108 @@ class WatchService(Service):
         if now >= self._expire_large_events_at:
             self._expire_large_events_at = NEVER
             self._has_unsent_events = True
-            self._watches.expire_large_events()
+            for lane in self._used_lanes:
+                lane.watches.expire_large_events()
 
-        if not self._open_watches:
-            return
-        if has_new_revision or self._has_unsent_events:
-            self._send_frames()
-            if self._watches.large_event_bytes_in_flight:
-                self._expire_large_events_at = min(self._expire_large_events_at, now + LARGE_EVENT_TIMEOUT_MS)
         if now >= self._next_progress_check_at:
-            self._send_progress_and_close_idle(now)
+            self._start_sweep(now)
 
-    def _check_permissions(self) -> None:
-        """After a change to users, close the watches that are no longer permitted."""
-        self._last_seen_users_change_count = self._replica.machine.users.change_count
-        for key, watch in list(self._open_watches.items()):
+        may_have_events = has_new_revision or self._has_unsent_events
+        self._has_unsent_events = False
+        resume_at = NEVER
+        for lane in self._used_lanes:
+            if now < lane.paused_until:
+                resume_at = min(resume_at, lane.paused_until)
+                continue
+            has_timed_out = lane.paused_until > 0
+            if has_timed_out:
+                lane.reset_window()
+
+            sent_bytes = self._check_permissions(lane) if lane.unchecked_keys else 0
+            if not lane.unchecked_keys and (may_have_events or has_timed_out):
+                sent_bytes += self._send_frames(lane, now)
+            if not lane.unchecked_keys and lane.unswept_keys:
+                sent_bytes += self._send_progress_and_close_idle(lane, now)
+
+            if lane.has_window and lane.record_sent(sent_bytes, now):
+                envelope = (self._etcd_process_identity,)
+                self._replies.add(envelope, WINDOW_MARKER_ID, STATUS_OK, self._revision, (lane.number,))
+            if lane.unchecked_keys or lane.unswept_keys or lane.paused_until:
+                self._has_unsent_events = True
+        return resume_at
+
+    def _take_watches(self, keys: list[Hashable]) -> list[tuple[WatchKey, _OpenWatch]]:
+        """Remove the keys for one iteration from the list, and return their watches if they are still open."""
+        taken_keys = cast("list[WatchKey]", keys[:MAX_VISITS_PER_ITERATION])
+        del keys[:MAX_VISITS_PER_ITERATION]
+        return [(key, self._open_watches[key]) for key in taken_keys if key in self._open_watches]
+
+    def _check_permissions(self, lane: Lane) -> int:
+        """After a change to users, close the watches that are no longer permitted. Returns the cost of the errors."""
+        sent_bytes = 0
+        for key, watch in self._take_watches(lane.unchecked_keys):
             try:
                 self._replica.authorize(watch.request)
             except DanubeRaftError as error:
                 self._replica.reject(watch.request, error)
                 self.drop_watch(key)
+                sent_bytes += MIN_FRAME_COST_BYTES
+        return sent_bytes
 
-    def _send_frames(self) -> None:
+    def _send_frames(self, lane: Lane, now: int) -> int:
+        """Send the events of a lane. Returns what they count in its window."""
         config = self._config
+        watches = lane.watches
         # The other half is for requests; see `reads.py`.
-        collected_frames = self._watches.collect(
-            config.watch_frame_max_bytes, config.turn_reply_max_bytes // 2, config.turn_work_max // 2
-        )
+        max_bytes = config.turn_reply_max_bytes // 2
+        if lane.has_window:
+            max_bytes = min(max_bytes, WINDOW_BYTES // 2)
+        collected_frames = watches.collect(config.watch_frame_max_bytes, max_bytes, config.turn_work_max // 2)
 
         revision = self._revision
+        sent_bytes = 0
         for keys, frame in collected_frames.frames:
+            if lane.has_window:
+                sent_bytes += len(keys) * max(len(frame), MIN_FRAME_COST_BYTES)
             for key in keys:
                 self._replies.add_frame(*_as_watch_key(key), revision, frame)
         for key in collected_frames.compacted:
             self._replies.add_error(*_as_watch_key(key), revision, compacted_error(self._replica.machine.history))
             self.drop_watch(_as_watch_key(key))
+            sent_bytes += MIN_FRAME_COST_BYTES
 
-        for watch_key in map(_as_watch_key, self._watches.progressed_watch_ids):
+        for watch_key in map(_as_watch_key, watches.progressed_watch_ids):
             replay_end = self._replaying_watches.get(watch_key)
-            if replay_end is not None and (self._watches.progress_revision(watch_key) or 0) >= replay_end:
+            if replay_end is not None and (watches.progress_revision(watch_key) or 0) >= replay_end:
                 del self._replaying_watches[watch_key]
                 self._send_progress_notification(watch_key, self._open_watches[watch_key])
-        self._has_unsent_events = collected_frames.has_more
+                sent_bytes += MIN_FRAME_COST_BYTES
 
-    def _send_progress_and_close_idle(self, now: int) -> None:
-        """Send progress marks to watches that have advanced, and close watches whose keep-alive has timed out."""
+        if collected_frames.has_more:
+            self._has_unsent_events = True
+        if watches.large_event_bytes_in_flight:
+            self._expire_large_events_at = min(self._expire_large_events_at, now + LARGE_EVENT_TIMEOUT_MS)
+        return sent_bytes
+
+    def _start_sweep(self, now: int) -> None:
+        """Schedule a visit to every watch. A lane first completes its previous sweep."""
+        self._next_progress_check_at = now + self._config.watch_progress_ms
+        self._swept_internal_identities = set()
+        for lane in self._used_lanes:
+            lane.unswept_keys = lane.unswept_keys or lane.watches.list_keys()
+
+    def _send_progress_and_close_idle(self, lane: Lane, now: int) -> int:
+        """Send progress marks to watches that have advanced, and close watches whose keep-alive has timed out.
+
+        Returns what the marks count in the lane's window.
+        """
         idle_cutoff = now - self._config.watch_keep_alive_ms
-        notified_identities = set()
-        for key, watch in list(self._open_watches.items()):
+        sent_bytes = 0
+        for key, watch in self._take_watches(lane.unswept_keys):
             identity = _connection_id(key)
             is_internal = identity.startswith(INTERNAL_IDENTITY_PREFIX)
-            if is_internal and identity not in notified_identities:
-                notified_identities.add(identity)
+            if is_internal and identity not in self._swept_internal_identities:
+                self._swept_internal_identities.add(identity)
                 self._send_progress_notification(key, watch)
             elif not is_internal and watch.last_keep_alive_at < idle_cutoff:
                 error = Timeout(
@@ -391,15 +488,16 @@ class WatchService(Service):
                 )
                 self._replies.add_error(*key, self._revision, error)
                 self.drop_watch(key)
-            elif (self._watches.progress_revision(key) or 0) > watch.last_progress_revision:
+            elif (lane.watches.progress_revision(key) or 0) > watch.last_progress_revision:
                 self._send_progress_notification(key, watch)
-
-        self._next_progress_check_at = now + self._config.watch_progress_ms if self._open_watches else NEVER
+                sent_bytes += MIN_FRAME_COST_BYTES
+        return sent_bytes
 
     def _send_progress_notification(self, key: WatchKey, watch: _OpenWatch) -> None:
         watch.is_progress_notify_deferred = not self._replica.leader_id and watch.needs_leader
         if not watch.is_progress_notify_deferred:
-            watch.last_progress_revision = max(self._watches.progress_revision(key) or 0, watch.last_progress_revision)
+            progress_revision = watch.lane.watches.progress_revision(key) or 0
+            watch.last_progress_revision = max(progress_revision, watch.last_progress_revision)
             frame = ProgressFrame(
                 FRAME_PROGRESS, watch.last_progress_revision, self._replica.machine.history.compaction_revision
             )

@@ -137,6 +137,7 @@ class StatusService(Service):
             **self._access.report_public_keys(),
             **self._tables.report(now),
             **self._count_keys_under_users_prefix(),
+            **self._memory.watches.report(now),
             "memory_left_bytes": memory_limit.free_bytes if memory_limit else None,
             "connections_max": self._replica.config.connections_max,
             "requests": self._activity_samples.report(now),
