@@ -135,11 +135,13 @@ def read_watch_frame(values: WireArray) -> EventsFrame | ProgressFrame:
     return as_named_tuple(EventsFrame, values) if values[0] == FRAME_EVENTS else as_named_tuple(ProgressFrame, values)
 
 
-def check(request: Any) -> Request:
+def check(request: Any, is_internal: bool = False) -> Request:
     """Validate a request and fill in its defaults.
 
     The result depends only on the request, so every node reaches the same decision. Raises ProtocolVersion,
     InvalidArgument, KeyEmpty or RequestTooLarge.
+
+    On the internal port, a client ID needs no serial. The etcd process names its client's connection with it.
     """
     if type(request) is not tuple or len(request) < 3:
         raise InvalidArgument("a request must be an array that starts with version, op and request ID")
@@ -158,7 +160,7 @@ def check(request: Any) -> Request:
 
     if len(request) < ARGS:
         request += (None,) * (ARGS - len(request))
-    _check_header(request)
+    _check_header(request, is_internal)
     if declaration.is_repeatable and request[SERIAL] is not None:
         # Drop the serial: deduplication could return another write's result, and would store a result needlessly.
         request = (*request[:CLIENT_ID], None, None, None, *request[ARGS:])
@@ -183,7 +185,7 @@ def check(request: Any) -> Request:
     return validated_request
 
 
-def _check_header(request: WireArray) -> None:
+def _check_header(request: WireArray, is_internal: bool) -> None:
     _, _, request_id, timeout_ms, consistency, min_revision, client_id, serial, low_water = request[:ARGS]
     if type(request_id) is not int or not 0 <= request_id <= MAX_INTEGER:
         raise InvalidArgument(f"request ID must be an integer from 0 to 2^53{arguments.explain_float(request_id)}")
@@ -198,7 +200,8 @@ def _check_header(request: WireArray) -> None:
         arguments.check_non_negative("cluster id", min_revision[MIN_REVISION_CLUSTER_ID])
         arguments.check_non_negative("min_revision", min_revision[MIN_REVISION_NUMBER])
 
-    if client_id is not None or serial is not None or low_water is not None:
+    names_connection = is_internal and type(client_id) is int
+    if (client_id is not None and not names_connection) or serial is not None or low_water is not None:
         low_water_or_zero = 0 if low_water is None else low_water
         is_session_valid = (
             type(client_id) is type(serial) is type(low_water_or_zero) is int

@@ -78,7 +78,8 @@ _WRITES_WITH_OMITTABLE_ARGUMENTS = {
 def to_authenticated_command(request: client.Request, public_key: str, feature_level: int = features.BASE) -> Command:
     """Convert a validated request that was sent with the user access key `public_key` to a command."""
     command = to_command(request, feature_level)
-    return command[NAME], (public_key, request[client.CLIENT_ID] or NO_SESSION), *command[SERIAL:]
+    client_id = request[client.CLIENT_ID] if command[SERIAL] else None
+    return command[NAME], (public_key, client_id or NO_SESSION), *command[SERIAL:]
 
 
 def to_command(request: client.Request, feature_level: int = features.BASE) -> Command:

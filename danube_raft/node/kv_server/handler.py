@@ -30,6 +30,7 @@ from danube_raft.node.handler import (
     CLIENTS,
     CONSENSUS,
     INTERNAL_CLIENTS,
+    INTERNAL_IDENTITY_PREFIX,
     KV,
     ClientDisconnected,
     ClientQueueFull,
@@ -164,7 +165,7 @@ class KvServer(Handler):
         self._request_log = RequestLog(replica, self.access)
         self.watches = WatchService(replica, self.access, host, self._memory.watches)
 
-        self.writes = WriteService(replica, self.access, read_queue)
+        self.writes = WriteService(replica, self.access, read_queue, self._stopwatch)
         catch_up = CatchUp(replica)
         self._shutdown = Shutdown(replica)
         self.admission = Admission(replica, self.access, self._memory, self.writes.batches, catch_up, self._shutdown)
@@ -340,6 +341,7 @@ class KvServer(Handler):
             key = self.access.resolve_sender(envelope, key)
         sender = self.access.identify_for_audit(message, key)
         needs_authentication = self.access.has_cluster_key or key != ""
+        is_internal = envelope[0].startswith(INTERNAL_IDENTITY_PREFIX)
 
         requests, undecodable = self._body_splitter.split(body)
         replica = self.replica
@@ -351,7 +353,7 @@ class KvServer(Handler):
         for raw_request, size in requests:
             try:
                 user_name = self.access.authenticate(key).user if needs_authentication else ""
-                fields = check(raw_request) if size < MIN_LARGE_TXN_BYTES else self._check_large(raw_request)
+                fields = (check if size < MIN_LARGE_TXN_BYTES else self._check_large)(raw_request, is_internal)
                 if fields[OP] not in self._request_handlers:
                     raise ProtocolVersion(f"{fields[OP]} is not a client operation")
                 if is_req_socket and fields[OP] in STREAM_OPERATIONS:
@@ -419,10 +421,10 @@ class KvServer(Handler):
                 # A watch can outlive the token in its envelope, and the etcd port's watches never time out.
                 self.watches.drop_watch((envelope, watch_id))
 
-    def _check_large(self, raw_request: Any) -> Request:
+    def _check_large(self, raw_request: Any, is_internal: bool) -> Request:
         """Validate a request that may be a transaction of many steps."""
         with reporting_validation_progress(self._report_progress):
-            fields = check(raw_request)
+            fields = check(raw_request, is_internal)
         self._report_progress()
         return fields
 
@@ -485,9 +487,10 @@ class KvServer(Handler):
         duration_ns = self._stopwatch() - started_ns
         duration_ms = duration_ns // 1_000_000
         self._unreported_apply_times_ns.append(duration_ns)
+        started_at = now + replica.apply_ms
         replica.apply_ms += duration_ms
         self._applied_entry_count += len(message.entries)
-        self.writes.record_latencies(message.at_ms or now, now + duration_ms)
+        self.writes.record_latencies(message.at_ms or now, started_at, started_at + duration_ms)
 
     def _report_progress(self) -> None:
         """Report progress if due. Called after each entry, and periodically while a large entry is applied."""

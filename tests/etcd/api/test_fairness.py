@@ -15,7 +15,7 @@ from danube_raft.config import Config
 from danube_raft.etcd.api import kv, lease, messages
 from danube_raft.etcd.api.flow import backlog, node_link, node_socket, reply_queue, turns
 from danube_raft.etcd.api.service import Client
-from danube_raft.node.handler import CLIENTS, KV, Credentials, FromClient, pack_caller
+from danube_raft.node.handler import CLIENTS, INTERNAL_IDENTITY_PREFIX, KV, Credentials, FromClient, pack_caller
 from danube_raft.node.transport.client_port import split_by_caller
 from danube_raft.wire import codec, local
 from danube_raft.wire.client import LINEARIZABLE, REPLY_REQUEST_ID, REPLY_RESULT, REPLY_STATUS
@@ -72,8 +72,8 @@ class Ports:
     async def run(self, step_count):
         for _ in range(step_count):
             while self._socket.poll(0):
-                *envelope, body = self._socket.recv_multipart()
-                for message in split_by_caller(FromClient(tuple(envelope), body)):
+                identity, *callers, body = self._socket.recv_multipart()
+                for message in split_by_caller(FromClient((INTERNAL_IDENTITY_PREFIX + identity, *callers), body)):
                     self.node.kv.receive(CLIENTS, message, self.node.now)
             self.node.step(KV)
             self.node.paused = {KV}
@@ -86,7 +86,8 @@ class Ports:
     def _deliver(self, envelope, replies):
         if USER in envelope:
             self.etcd_reply_count += len(replies)
-            self._socket.send_multipart([*envelope, b"".join(map(codec.pack, replies))])
+            identity = envelope[0].removeprefix(INTERNAL_IDENTITY_PREFIX)
+            self._socket.send_multipart([identity, *envelope[1:], b"".join(map(codec.pack, replies))])
             return
         for reply in replies:
             assert not reply[REPLY_STATUS]

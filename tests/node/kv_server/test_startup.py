@@ -9,7 +9,8 @@ from danube_raft.errors import NoLeader
 from danube_raft.kv import history
 from danube_raft.node.handler import FromClient, OpenPort
 from danube_raft.node.kv_server.catch_up import FIRST_READ_INDEX_ID
-from danube_raft.node.kv_server.data.writes import BYTES_CHARGED_PER_VISITED_RECORD, MIN_VISITED_RECORDS_ESTIMATE
+from danube_raft.node.kv_server.data.batch import BYTES_PER_WORK
+from danube_raft.node.kv_server.data.writes import MIN_VISITED_RECORDS_ESTIMATE
 from danube_raft.node.kv_server.handler import APPLY_PROGRESS_INTERVAL_NS
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request
@@ -143,7 +144,7 @@ def test_transactions_with_range_reads_are_batched_into_several_log_entries(node
     node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_READ_INDEX_ID, 0))
     batch_bytes = node.kv.replica.config.batch_max_bytes
     for steps, fits_one_entry in (((("get", "/a"),), True), ((("range", "/"),), False)):
-        for request_id in range(2 * batch_bytes // (BYTES_CHARGED_PER_VISITED_RECORD * MIN_VISITED_RECORDS_ESTIMATE)):
+        for request_id in range(2 * batch_bytes // (BYTES_PER_WORK * MIN_VISITED_RECORDS_ESTIMATE)):
             node.send("txn", request_id + 1, (), steps)
         node.tick()
         assert (len(node.pop_sent(local.Propose)) == 1) is fits_one_entry

@@ -12,8 +12,8 @@ While the node is down or not reading, requests are queued here and not in ZeroM
 which requests fail with Overloaded, and ensures that a request that has timed out or was cancelled is never sent. The
 limit has a reserve for users with few requests (`kv/fair_share.py`).
 
-`client_id` names the connection that a request is charged to wherever it waits: in the backlog, in the node's read
-queue, and with a large reply in `reply_queue.py`. Replies to requests without it are delivered in the node's order.
+`client_id` names the connection that a request is charged to wherever it waits: in the backlog, in the node's
+queues, and with a large reply in `reply_queue.py`. Replies to requests without it are delivered in the node's order.
 
 `user` names the user on whose behalf a request is sent (`pack_caller` in `node/handler.py`). With a
 cluster key, the kv-server trusts it because the connection is authenticated with the node's own key.
@@ -52,7 +52,7 @@ from danube_raft.kv.fair_share import RESERVE_DIVISOR, RequestHoldings
 from danube_raft.node.handler import Credentials, unpack_caller
 from danube_raft.node.system.host import cpu_times
 from danube_raft.wire import codec
-from danube_raft.wire.client import CLIENT_ID, LINEARIZABLE, REPLY_RESULT, TIMEOUT_MS, VERSION, WireReply
+from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, TIMEOUT_MS, VERSION, WireReply
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.declarations import READ, WRITE
@@ -61,7 +61,6 @@ from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.watch_operations import WINDOW_MARKER_ID, WatchCreditOp
 
 _WRITE_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == WRITE)
-_READ_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == READ)
 _OVERLOADED: Final = Overloaded.code
 _TIMEOUT_CODES: Final = Timeout.code, Uncertain.code
 MAX_PENDING_REQUESTS = 100_000
@@ -187,14 +186,7 @@ class NodeLink:
         """
         request_id = next(self._request_ids)
 
-        # A client ID needs a serial, which the node ignores in a read, but would use to deduplicate a write.
-        if client_id and op in _READ_OPERATIONS:
-            reader_id = client_id
-            serial = 1
-        else:
-            reader_id = None
-            serial = None
-        fields = (VERSION, op, request_id, timeout_ms, consistency, None, reader_id, serial, None, *arguments)
+        fields = (VERSION, op, request_id, timeout_ms, consistency, None, client_id, None, None, *arguments)
         packed = self._pack(fields)
         if len(packed) > GUARANTEED_FRAME_BYTES:
             self._pack = codec.packer()  # A packer never shrinks its buffer.
@@ -216,7 +208,7 @@ class NodeLink:
             request_id, user, fields, packed, size, callback, deadline, client_id, call_deadline, slot
         )
         self._pending_requests[request_id] = request
-        if self._reply_queue.is_full and self._reply_queue.has_replies_for(reader_id):
+        if self._reply_queue.is_full and self._has_waiting_replies(request):
             self._add_to_backlog(request)
             return request_id
 
@@ -232,6 +224,10 @@ class NodeLink:
         elif batcher.timer is None:
             batcher.timer = self._loop.call_later(batcher.window.closes_at - monotonic(), self._send_batch, batcher)
         return request_id
+
+    def _has_waiting_replies(self, request: PendingRequest) -> bool:
+        """Whether this is a read of a connection that has replies in the reply queue."""
+        return request.kind == READ and self._reply_queue.has_replies_for(request.client_id)
 
     def _fits_reserve(self, user: bytes, client_id: int | None, size: int) -> bool:
         if self._holdings is None:
@@ -317,7 +313,7 @@ class NodeLink:
         assert request.timer is not None
         if request.is_cancelled or request.timer.when() <= self._loop.time():
             self._expire(request)
-        elif self._reply_queue.is_full and self._reply_queue.has_replies_for(request.fields[CLIENT_ID]):
+        elif self._reply_queue.is_full and self._has_waiting_replies(request):
             self._move(request, self._backlog)
         else:
             if request.call_deadline is not None:

@@ -23,7 +23,7 @@ from danube_raft.errors import Compacted, DanubeRaftError, NoLeader, Timeout, Un
 from danube_raft.kv.results import Result, error_message
 from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.clients.requests import ClientRequest
-from danube_raft.node.kv_server.data.batch_queue import ResultWaiter
+from danube_raft.node.kv_server.data.batch import ResultWaiter
 from danube_raft.node.kv_server.data.writes import WriteService
 from danube_raft.node.kv_server.service import Replica
 from danube_raft.wire.client import REQUEST_ID, STATUS_OK

@@ -95,7 +95,7 @@ class ClientRequest(NamedTuple):
 
     @property
     def client_connection(self) -> tuple[bytes, int | None]:
-        """The identity of the client's connection. The etcd port names its connections in the client ID of a read."""
+        """The identity of the client's connection. The etcd port names its connections in the client ID."""
         client_id = self.fields[CLIENT_ID] if self.key else None
         return self.envelope[0], client_id
 

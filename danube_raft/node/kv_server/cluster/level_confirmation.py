@@ -23,7 +23,7 @@ from functools import partial
 from danube_raft.errors import Timeout
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.cluster.level_raiser import describe_members
-from danube_raft.node.kv_server.data.batch_queue import Batch
+from danube_raft.node.kv_server.data.batch import Batch
 from danube_raft.node.kv_server.data.writes import WriteService
 from danube_raft.node.kv_server.service import Replica, RequestHandler, Service
 from danube_raft.wire import features

@@ -1,8 +1,9 @@
 """The batches of this node, from the first request to the applied entry.
 
-The writes of one event-loop iteration form a batch. It is *queued* until there is a leader and space in the window
-(`proposal_window.py`), and then *in flight* under a new sequence number, `seq`. The state machine applies a batch only
-if its (boot epoch, seq) is the highest so far from this node, so applying a seq *fences* all lower ones.
+The writes of one event-loop iteration form a batch. It is *queued* until there is a leader, and space in the windows
+for bytes (`proposal_window.py`) and for work (`work_window.py`). It is then *in flight* under a new sequence number,
+`seq`. The state machine applies a batch only if its (boot epoch, seq) is the highest so far from this node, so applying
+a seq *fences* all lower ones.
 
     queued ─── proposed ──► in flight ──► applied
        ▲                        │
@@ -14,7 +15,8 @@ Invariants:
 - A queued batch is in no entry that can be applied, and only a queued batch is proposed. A payload is therefore sent
   again only after its loss is certain. A timer sends a *loss check*, an empty batch that fences what was lost.
 - After a rejection or a change of term, only loss checks are sent until the affected batches are applied or fenced.
-- Batches are proposed in order of arrival, but lease renewals pass a backlog, so that it does not expire their leases.
+- A user's writes are proposed in order of arrival, and users take turns (`write_turns.py`). Lease renewals pass a
+  backlog, so that it does not expire their leases.
 - Only an entry that was applied locally fences, because a snapshot does not record which batches were skipped.
 - A request gets exactly one response. At its deadline, that is `Uncertain` if it is in flight. A queued request is
   rejected and removed, at its deadline or when it cannot meet it any more.
@@ -26,14 +28,12 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import OrderedDict, deque
-from collections.abc import Callable, Container, Iterator
-from itertools import count
+from collections.abc import Callable, Container, Hashable, Iterator
+from itertools import chain, count
 from operator import attrgetter
-from typing import NamedTuple
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout, Uncertain
-from danube_raft.kv.results import Result
 from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.clients.queues import QueueLimit
 from danube_raft.node.kv_server.clients.requests import (
@@ -43,100 +43,27 @@ from danube_raft.node.kv_server.clients.requests import (
     ClientRequest,
     SlowRequestLog,
 )
+from danube_raft.node.kv_server.data.batch import BYTES_PER_WORK, Batch, OnApplied, ResultWaiter
 from danube_raft.node.kv_server.data.proposal_window import ProposalWindow
-from danube_raft.wire.commands import EMPTY_BATCH, NAME, NO_SENDER, SERIAL, SESSION, BatchItem, Command, pack_batch
+from danube_raft.node.kv_server.data.work_window import WorkWindow
+from danube_raft.node.kv_server.data.write_turns import WriteTurns
+from danube_raft.wire.commands import EMPTY_BATCH, NAME, NO_SENDER, Command
 from danube_raft.wire.lease_operations import LeaseKeepAliveOp
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.local import Propose
-
-OnApplied = Callable[[], None]
-"""Callback for a command that this node proposed on its own behalf, called when the command is applied."""
-
-
-class ResultWaiter(NamedTuple):
-    """Like `OnApplied`, for a callback that needs the command's result."""
-
-    on_result: Callable[[Result], None]
-
 
 MIN_IDENTIFIED_WRITE_BYTES = 1 << 10
 """A duplicate of a smaller write costs too little to detect it before it is replicated."""
 LATENCY_MARGIN_FACTOR = 2
 """In an overload, a queued write needs this multiple of the peak latency left, or most of its timeout."""
-RENEWALS_NUMBER = -1
-"""The `Batch.number` of renewals that pass the queue and the window."""
+MAX_BATCH_WORK = 20_000
+"""Only a single command may exceed it. Renewals pass a backlog while they have less than this in flight."""
+FIRST_PROPOSED_POSITION = -(1 << 62)
+"""A batch that is queued again goes before all that have never been proposed, in the order of its first seq."""
+RENEWALS_POSITION = FIRST_PROPOSED_POSITION - 1
 
-
-class Batch:
-    """Commands that share a log entry, with their request sizes and waiters. A waiter is None after its response."""
-
-    __slots__ = (
-        "arrived_at",
-        "commands",
-        "deadline",
-        "expiry",
-        "held_count",
-        "held_until",
-        "items",
-        "load_bytes",
-        "may_be_duplicate",
-        "number",
-        "proposed_at",
-        "request_sizes",
-        "senders",
-        "size",
-        "timeout_ms",
-        "waiters",
-    )  # fmt: skip
-
-    def __init__(self, number: int) -> None:
-        self.number = number
-        """The position in the order of arrival."""
-        self.commands: list[Command] = []
-        self.senders: list[bytes] = []
-        self.items: list[BatchItem] = []
-        """What the payload contains: the commands, and each sender that differs from its predecessor."""
-        self.request_sizes: list[int] = []
-        self.waiters: list[ClientRequest | OnApplied | ResultWaiter | None] = []
-        self.size = 0
-        self.deadline = NEVER
-        self.expiry = (NEVER, 0)
-        """When a request or the whole batch may expire next, and a unique number."""
-        self.held_count = 0
-        self.held_until = NEVER
-        """The batch stays open until this time, unless it has more than `held_count` commands."""
-        self.arrived_at = 0
-        """Arrival time of the requests, taken at the end of the event-loop iteration that closed the batch."""
-        self.proposed_at = NEVER
-        """NEVER while the batch is queued."""
-        self.timeout_ms = 0
-        """The shortest timeout of its requests, when it was proposed."""
-        self.load_bytes = 0
-        """The bytes in flight when it was proposed, including its own."""
-        self.may_be_duplicate = True
-
-    def pack(self) -> bytes:
-        """Build `items`, and return the payload."""
-        items: list[BatchItem] = []
-        previous_sender = NO_SENDER
-        for position, sender in enumerate(self.senders):
-            if sender != previous_sender:
-                items.append(sender)
-                previous_sender = sender
-            items.append(self.commands[position])
-        self.items = items
-        return pack_batch(items)
-
-    def list_requests(self) -> list[tuple[int, ClientRequest]]:
-        """Return the client requests that have no response yet, with their positions."""
-        return [(position, each) for position, each in enumerate(self.waiters) if isinstance(each, ClientRequest)]
-
-    def list_write_ids(self) -> tuple[str, ...]:
-        """Return `Propose.write_ids`."""
-        commands = self.commands
-        if not self.may_be_duplicate or not all(command[SERIAL] for command in commands):
-            return ()
-        return tuple([f"{command[SESSION]}/{command[SERIAL]}" for command in commands])
+_RENEWAL_OP_NAME = LeaseKeepAliveOp.declaration.name
+_get_position = attrgetter("position")
 
 
 class BatchQueue:
@@ -149,13 +76,21 @@ class BatchQueue:
         self._slow_log = slow_log
         self._reject = reject
 
-        self._open_batch = Batch(0)
-        self._open_renewals = Batch(RENEWALS_NUMBER)
+        self._open_batch = Batch()
+        self._open_renewals = Batch(is_renewals=True)
         self._closed_batches: list[Batch] = []
+        self._open_batches_by_user: dict[Hashable, list[Batch]] = {}
+        """The batches of heavy users in this iteration."""
+        self._turns = WriteTurns()
         self.queued: deque[Batch] = deque()
         self._in_flight: OrderedDict[int, Batch] = OrderedDict()
         """By seq, in ascending order."""
         self.window = ProposalWindow(config.batch_max_bytes)
+        self.work_window = WorkWindow()
+        self._renewal_work = 0
+        """The work in flight that has passed the queue."""
+        self._resumes_at = NEVER
+        """When the first queued batch no longer waits for the pause of the work window."""
 
         self._shedding_until = 0
         """Only a failed request proves an overload. A burst, a short stall or an election rejects nothing."""
@@ -186,7 +121,7 @@ class BatchQueue:
     def next_tick_at(self) -> int:
         """When to call `tick`, unless a command is added or the state of a batch changes before."""
         next_expiry_at = self._expiries[0][0] if self._expiries else NEVER
-        return min(self._loss_check_at, self._open_batch.held_until, next_expiry_at)
+        return min(self._loss_check_at, self._open_batch.held_until, self._resumes_at, next_expiry_at)
 
     @property
     def durations(self) -> Histogram:
@@ -202,6 +137,7 @@ class BatchQueue:
             *self._in_flight.values(),
             *self.queued,
             *self._closed_batches,
+            *chain.from_iterable(self._open_batches_by_user.values()),
             self._open_batch,
             self._open_renewals,
         )
@@ -213,11 +149,17 @@ class BatchQueue:
             yield from (waiter for waiter in batch.waiters if isinstance(waiter, ClientRequest))
 
     def add(
-        self, command: Command, size: int, waiter: ClientRequest | OnApplied | ResultWaiter, sender: bytes = NO_SENDER
+        self,
+        command: Command,
+        size: int,
+        waiter: ClientRequest | OnApplied | ResultWaiter,
+        sender: bytes = NO_SENDER,
+        work: int = 0,
     ) -> None:
-        """Add a command to the open batch. Raises Overloaded.
+        """Add a command to an open batch. Raises Overloaded.
 
-        `size` is the size of its request in bytes. `sender` applies if the waiter is no request.
+        `size` is the size of its request in bytes, and `work` its estimate in `kv/work.py`. `sender` applies if the
+        waiter is no request.
         """
         deadline = NEVER
         if isinstance(waiter, ClientRequest):
@@ -234,12 +176,14 @@ class BatchQueue:
                 limit.check(waiter)
 
         batch = self._open_batch
-        passes_backlog = self.queued and command[NAME] == LeaseKeepAliveOp.declaration.name
-        if passes_backlog and self._open_renewals.size + size <= self._config.batch_max_bytes:
-            batch = self._open_renewals
+        may_wait = (
+            work or self.queued or self._open_batches_by_user or self.waiting_bytes + size > self.window.limit_bytes
+        )
+        if may_wait:
+            batch = self._choose_batch(command, size, work, waiter)
+            batch.work += work
         elif batch.size and batch.size + size > self.window.max_batch_bytes:
-            self._close_batch()
-            batch = self._open_batch
+            batch = self._close_batch()
 
         # `Batch.pack` writes a sender only where it differs from its predecessor.
         if sender and (not batch.senders or sender != batch.senders[-1]):
@@ -255,55 +199,113 @@ class BatchQueue:
         self.waiting_commands += 1
         self.waiting_bytes += size
 
+    def _choose_batch(self, command: Command, size: int, work: int, waiter: object) -> Batch:
+        """Return the open batch for a command that may have to wait, and charge its user."""
+        is_renewal = command[NAME] == _RENEWAL_OP_NAME
+        if is_renewal and self.queued and self._can_renewal_pass(size, work):
+            return self._open_renewals
+        if not isinstance(waiter, ClientRequest):
+            return self._find_shared_batch(size, work)
+
+        # A renewal that cannot pass the queue must still not wait for the other writes of its user.
+        user = (waiter.user, _RENEWAL_OP_NAME) if is_renewal else waiter.user
+        cost = size + BYTES_PER_WORK * work
+        if self._turns.can_share(user, cost):
+            batch = self._find_shared_batch(size, work)
+        else:
+            batches = self._open_batches_by_user.setdefault(user, [])
+            if not batches or self._is_full(batches[-1], size, work):
+                batches.append(Batch(is_shared=False))
+            batch = batches[-1]
+        self._turns.charge(batch, user, cost)
+        return batch
+
+    def _can_renewal_pass(self, size: int, work: int) -> bool:
+        renewals = self._open_renewals
+        if work and self._renewal_work + renewals.work >= MAX_BATCH_WORK:
+            return False
+        return renewals.size + size <= self._config.batch_max_bytes
+
+    def _find_shared_batch(self, size: int, work: int) -> Batch:
+        return self._close_batch() if self._is_full(self._open_batch, size, work) else self._open_batch
+
+    def _is_full(self, batch: Batch, size: int, work: int) -> bool:
+        has_room = batch.size + size <= self.window.max_batch_bytes and batch.work + work <= MAX_BATCH_WORK
+        return batch.size > 0 and not has_room
+
     def is_holding(self) -> bool:
         """Whether a command is waiting for others to share its batch."""
         return self._open_batch.held_count > 0
 
     def hold_last_command(self, until: int) -> None:
         """Let the command that was just added wait for others until this time, unless there is a backlog."""
-        if not self.queued and not self._closed_batches:
+        if not (self.queued or self._closed_batches or self._open_batches_by_user):
             self._open_batch.held_count += 1
             self._open_batch.held_until = min(self._open_batch.held_until, until)
 
-    def _close_batch(self) -> None:
+    def _close_batch(self) -> Batch:
+        """Close the shared batch, and return the next."""
         self._closed_batches.append(self._open_batch)
-        self._open_batch = Batch(self._open_batch.number + 1)
+        self._open_batch = Batch()
+        return self._open_batch
 
     # ---------------------------------------------------------------- proposing
 
     def tick(self, now: int) -> list[Propose]:
         """Queue this iteration's batches, fail overdue requests, and return the proposals to send."""
-        has_urgent_command = len(self._open_batch.commands) > self._open_batch.held_count
-        if has_urgent_command or now >= self._open_batch.held_until:
-            self._close_batch()
-            for batch in self._closed_batches:
-                self._start_timers(batch, now)
-            self.queued += self._closed_batches
-            self._closed_batches.clear()
+        open_batch = self._open_batch
+        has_urgent_command = len(open_batch.commands) > open_batch.held_count or self._open_batches_by_user
+        if has_urgent_command or now >= open_batch.held_until:
+            self._queue_open_batches(now)
         if self._open_renewals.commands:
             self._start_timers(self._open_renewals, now)
+            self._open_renewals.position = RENEWALS_POSITION
             self.queued.appendleft(self._open_renewals)
-            self._open_renewals = Batch(RENEWALS_NUMBER)
+            self._open_renewals = Batch(is_renewals=True)
 
         while self._expiries and now >= self._expiries[0][0]:
             _, _, expired_batch = self._expiries[0]
             self._expire(expired_batch, now)
         proposals = self._check_if_overdue(now) if now >= self._loss_check_at else []
 
+        self._resumes_at = NEVER
         queued = self.queued
         while queued and self._has_leader and not self._awaited_seq:
             batch = queued[0]
-            must_wait = batch.number != RENEWALS_NUMBER
+            must_wait = not batch.is_renewals
             if must_wait and batch.arrived_at < now < self._shedding_until:
                 self._shed_late_requests(batch, now)
             if batch.commands:
                 if must_wait and not self.window.has_space(batch.deadline - now):
                     break
+                if must_wait and batch.work and not self._can_start_work(batch, now):
+                    break
                 proposals.append(self._propose(batch, now))
             else:
                 self._cancel_expiry(batch)
+                self._turns.release(batch)
             queued.popleft()
         return proposals
+
+    def _queue_open_batches(self, now: int) -> None:
+        if self._open_batch.commands:
+            self._close_batch()
+        batches = self._closed_batches
+        self._closed_batches = []
+        if self._open_batches_by_user:
+            batches += chain.from_iterable(self._open_batches_by_user.values())
+            self._open_batches_by_user.clear()
+
+        for batch in batches:
+            self._start_timers(batch, now)
+            self._turns.assign_position(batch, self.queued)
+            insort(self.queued, batch, key=_get_position)
+
+    def _can_start_work(self, batch: Batch, now: int) -> bool:
+        if self.work_window.is_paused(batch.work, now):
+            self._resumes_at = self.work_window.paused_until
+            return False
+        return self.work_window.has_space(self.window.disk_latency_ms)
 
     def _start_timers(self, batch: Batch, now: int) -> None:
         batch.arrived_at = now
@@ -313,7 +315,12 @@ class BatchQueue:
     def _propose(self, batch: Batch, now: int) -> Propose:
         self.last_seq += 1
         self._in_flight[self.last_seq] = batch
+        if batch.position >= 0:
+            self._turns.record_turn(batch, len(self.queued))
+            batch.position = FIRST_PROPOSED_POSITION + self.last_seq
         self.window.used_bytes += batch.size
+        if batch.work:
+            self._add_work_in_flight(batch, batch.work)
         batch.proposed_at = now
         batch.load_bytes = self.window.used_bytes
         batch.timeout_ms = batch.deadline - batch.arrived_at
@@ -322,6 +329,11 @@ class BatchQueue:
         has_large_writes = len(payload) >= MIN_IDENTIFIED_WRITE_BYTES * len(batch.commands)
         write_ids = batch.list_write_ids() if has_large_writes else ()
         return Propose(self.last_seq, payload, write_ids)
+
+    def _add_work_in_flight(self, batch: Batch, work: int) -> None:
+        self.work_window.used_work += work
+        if batch.is_renewals:
+            self._renewal_work += work
 
     def _check_if_overdue(self, now: int) -> list[Propose]:
         """Return a loss check if the oldest batch in flight is overdue, or if a seq is awaited."""
@@ -387,7 +399,7 @@ class BatchQueue:
         batch = self._pop_in_flight(seq)
         self._release_batch(batch)
         has_deadline = batch.timeout_ms <= MAX_REQUEST_DURATION_MS
-        if has_deadline and batch.number != RENEWALS_NUMBER:
+        if has_deadline and not batch.is_renewals:
             self.window.adapt(batch.load_bytes, batch.proposed_at, now, batch.timeout_ms)
         return batch
 
@@ -411,6 +423,8 @@ class BatchQueue:
     def _pop_in_flight(self, seq: int) -> Batch:
         batch = self._in_flight.pop(seq)
         self.window.used_bytes -= batch.size
+        if batch.work:
+            self._add_work_in_flight(batch, -batch.work)
         return batch
 
     def _requeue(self, batch: Batch) -> None:
@@ -419,7 +433,7 @@ class BatchQueue:
         batch.may_be_duplicate = False
         self._remove_finished_commands(batch)
         if batch.commands:
-            insort(self.queued, batch, key=attrgetter("number"))
+            insort(self.queued, batch, key=_get_position)
         else:
             self._cancel_expiry(batch)
 
@@ -442,8 +456,12 @@ class BatchQueue:
         assert self.waiting_bytes >= 0, "each command is counted once"
 
     def record_latencies(self, batches: list[Batch], committed_at: int, now: int) -> None:
-        """Record the latency of completed batches, and log their slow requests."""
+        """Record the latency of applied batches, and log their slow requests."""
         for batch in batches:
+            self.work_window.commit_latency_ms = committed_at - batch.proposed_at
+            if batch.work:
+                self.work_window.start_pause()
+
             duration_ms = now - batch.arrived_at
             previous_count = self._command_count_by_latency_ms.get(duration_ms, 0)
             self._command_count_by_latency_ms[duration_ms] = previous_count + len(batch.commands)
@@ -492,6 +510,7 @@ class BatchQueue:
         # Both searches start at the oldest batch.
         if batch.proposed_at == NEVER:
             self.queued.remove(batch)
+            self._turns.release(batch)
         else:
             self._pop_in_flight(next(seq for seq, each in self._in_flight.items() if each is batch))
         self._release_batch(batch)
@@ -503,6 +522,8 @@ class BatchQueue:
             return NoLeader("timed out waiting for a leader; the write was not applied")
         if not self.window.has_space(0):
             return Timeout("timed out behind earlier writes that have yet to commit; the write was not applied")
+        if batch.work:
+            return Timeout("timed out behind earlier writes that take long to apply; the write was not applied")
         return Timeout("timed out before the write could be proposed; it was not applied")
 
     def _shed_late_requests(self, batch: Batch, now: int) -> None:

@@ -15,17 +15,19 @@ from typing import Any
 from danube_raft.errors import RaftStateLost, Uncertain
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import Result, error_message, tuple_fields_size_bytes
-from danube_raft.kv.work import estimate_visited_records
+from danube_raft.kv.work import OPERATIONS_WITH_WORK, estimate_visited_records, estimate_work
 from danube_raft.node.condition import LOST_FILE
+from danube_raft.node.histogram import Stopwatch
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.requests import ClientRequest
-from danube_raft.node.kv_server.data.batch_queue import Batch, BatchQueue, OnApplied, ResultWaiter
+from danube_raft.node.kv_server.data.batch import BYTES_PER_WORK, Batch, OnApplied, ResultWaiter
+from danube_raft.node.kv_server.data.batch_queue import BatchQueue
 from danube_raft.node.kv_server.data.reads import ReadQueue
 from danube_raft.node.kv_server.data.renewals import RenewalPacer
 from danube_raft.node.kv_server.service import Replica, Service, Stage
 from danube_raft.node.renewal_delay import HoldBackoff
 from danube_raft.wire import codec
-from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK
+from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK, parse_operation
 from danube_raft.wire.cluster_operations import RejectOp
 from danube_raft.wire.codec import WireArray, as_named_tuple
 from danube_raft.wire.commands import ARGUMENTS, EMPTY_BATCH, NO_SENDER, Command, build_command, to_command
@@ -37,14 +39,14 @@ from danube_raft.wire.local import ProposeRejected, Received
 from danube_raft.wire.status import KvStatus
 from danube_raft.wire.transactions import TXN, TxnOp
 
-BYTES_CHARGED_PER_VISITED_RECORD = 16
-"""Added to a write's size for each record that it is expected to visit on every replica. As a result, fewer expensive
-writes share an entry, and fewer can be pending."""
 MIN_VISITED_RECORDS_ESTIMATE = 256
-"""Lower bound of that record estimate, because a range may grow before the write is applied."""
+"""Each record that a transaction is expected to visit adds to its size, so that fewer expensive writes can be pending.
+The estimate is at least this, because a range may grow before the write is applied."""
 
 LARGE_RESPONSE_BYTES = 4 << 10
 """A write response above this size goes through the read queue, and may be deferred to a later iteration."""
+MAX_MEASURED_RESPONSE_BYTES = 2 << 20
+"""A larger response counts as the budget of a whole iteration, because measuring it takes longer than encoding it."""
 
 
 def cached_result(machine: Machine, command: Command) -> Result:
@@ -71,22 +73,28 @@ class WriteService(Service):
 
     stage = Stage.FLUSH
 
-    def __init__(self, replica: Replica, access: Access, read_queue: ReadQueue) -> None:
+    def __init__(self, replica: Replica, access: Access, read_queue: ReadQueue, stopwatch: Stopwatch) -> None:
         self.messages = {ProposeRejected: self._on_proposal_rejected, Received: self._on_received}
         self.batches = BatchQueue(replica.config, replica.slow_log, replica.reject)
         self._replica = replica
         self._access = access
         self._read_queue = read_queue
+        self._stopwatch = stopwatch
         self._node_id = replica.identity.node_id
         self._boot_epoch = replica.identity.boot_epoch
         self._completed_batches: list[Batch] = []
         self._renewal_pacer = RenewalPacer()
         self._hold_backoff = HoldBackoff()
         self._last_applied_at = 0
+        self._apply_ended_at = 0
+        """`now` is older than this in an iteration that has applied expensive entries."""
 
     def write(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         """Propose a client's write at the end of this event-loop iteration. Raises Overloaded."""
-        self.batches.add(self.build_command(request), request.size, request)
+        work = 0
+        if request.fields[OP] in OPERATIONS_WITH_WORK:
+            work = estimate_work(self._replica.machine, parse_operation(request.fields))
+        self.batches.add(self.build_command(request), request.size, request, work=work)
         self.wake()
 
     def renew(self, request: ClientRequest, now: int) -> None:
@@ -126,7 +134,7 @@ class WriteService(Service):
             estimated_visited_records = estimate_visited_records(mvcc_history, request.parse(TxnOp))
         if estimated_visited_records is not None or op == "lease_list":
             record_count = max(estimated_visited_records or 0, MIN_VISITED_RECORDS_ESTIMATE)
-            request = request._replace(size=request.size + BYTES_CHARGED_PER_VISITED_RECORD * record_count)
+            request = request._replace(size=request.size + BYTES_PER_WORK * record_count)
         self.write(request._replace(on_success=self._respond_within_budget), now)
 
     def _respond_within_budget(self, request: ClientRequest, revision: int, result: WireArray) -> None:
@@ -136,7 +144,9 @@ class WriteService(Service):
         """
         if request.fields[OP] == "lease_list":
             result = _trim_lease_page_for_old_clients(request, LeaseListOp.read_result(result))
-        size = tuple_fields_size_bytes(result)
+        size = tuple_fields_size_bytes(result, MAX_MEASURED_RESPONSE_BYTES)
+        if size > MAX_MEASURED_RESPONSE_BYTES:
+            size = self._replica.config.turn_reply_max_bytes
 
         def respond(request: ClientRequest, now: int) -> None:  # noqa: ARG001
             self._read_queue.spend_budget(0, size)
@@ -164,7 +174,7 @@ class WriteService(Service):
         self.wake()
 
     def tick(self, now: int) -> None:
-        self._replica.send(*self.batches.tick(now))
+        self._replica.send(*self.batches.tick(now if now > self._apply_ended_at else self._apply_ended_at))
         self.wake(self.batches.next_tick_at)
 
     def role_changed(self, now: int) -> None:
@@ -209,13 +219,19 @@ class WriteService(Service):
             machine.apply(entry)
             self._respond_to_duplicates(batch)
         else:
-            results = machine.apply(entry, batch.items)
+            results = self._apply_timed(entry, batch) if batch.work else machine.apply(entry, batch.items)
             assert results is not None, "a batch in flight has not been applied before"
             self._respond_to_batch(batch, results)
             self._completed_batches.append(batch)
 
         if self.batches.queued:
             self.wake()
+
+    def _apply_timed(self, entry: Entry, batch: Batch) -> list[Result] | None:
+        started_ns = self._stopwatch()
+        results = self._replica.machine.apply(entry, batch.items)
+        self.batches.work_window.record_work(batch.work, len(batch.commands), self._stopwatch() - started_ns)
+        return results
 
     def _respond_to_duplicates(self, batch: Batch) -> None:
         results = [result for result in map(self._replica.machine.find_duplicate_result, batch.commands) if result]
@@ -225,10 +241,13 @@ class WriteService(Service):
         else:
             self.batches.requeue_unapplied(batch)
 
-    def record_latencies(self, committed_at: int, now: int) -> None:
-        """Record latencies after all entries of a message have been applied."""
+    def record_latencies(self, committed_at: int, started_at: int, ended_at: int) -> None:
+        """Record the times of a message whose entries have all been applied."""
+        self._apply_ended_at = ended_at
+        if ended_at > started_at:
+            self.batches.work_window.record_busy_time(started_at, ended_at)
         if self._completed_batches:
-            self.batches.record_latencies(self._completed_batches, committed_at, now)
+            self.batches.record_latencies(self._completed_batches, committed_at, ended_at)
             self._completed_batches.clear()
 
     def _respond_to_batch(self, batch: Batch, results: Sequence[Result]) -> None:

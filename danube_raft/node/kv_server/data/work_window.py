@@ -1,0 +1,71 @@
+"""Limits the work that a node has proposed and not yet applied, as `proposal_window.py` limits the bytes.
+
+A small write can keep every replica busy for a tenth of a second (`kv/work.py`). Once it is in the log, all later
+writes and linearizable reads wait for it, on every node. Such writes must therefore wait before they are proposed.
+
+- The window holds what this node applies during one commit, so that a lone user never leaves it idle, and
+  `TARGET_BACKLOG_MS` more. That is all that another user's write finds before it.
+- The work is an estimate, so each large batch measures how long a unit of it takes.
+- The work pauses until this node has been idle for a fifth of the time. Otherwise a replica that is
+  only slightly slower would fall behind without limit.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+TARGET_BACKLOG_MS: Final = 60
+MAX_COMMIT_LATENCY_MS: Final = 500
+"""A longer commit was delayed by a stall or a queue, unless the disks are that slow."""
+MIN_MEASURED_WORK: Final = 5_000
+WORK_PER_COMMAND: Final = 10
+"""The other commands of a measured batch take time too."""
+NOMINAL_NS_PER_WORK: Final = 1_000
+MIN_NS_PER_WORK: Final = NOMINAL_NS_PER_WORK // 16
+"""Writes that cost less than their estimate must not open the window without limit for those that cost as much."""
+MAX_NS_PER_WORK: Final = NOMINAL_NS_PER_WORK * 8
+BUSY_MS_PER_IDLE_MS: Final = 4
+MAX_WORK_IN_PAUSE: Final = 2_000
+"""A light user's writes do not wait for a pause."""
+MAX_PAUSE_MS: Final = 1_000
+"""Long enough for the windows of several other nodes, whose users would otherwise fill every pause."""
+
+
+class WorkWindow:
+    """The work in flight, and its limit."""
+
+    def __init__(self) -> None:
+        self.used_work = 0
+        self.commit_latency_ms = 0
+        """The time from the proposal of this node's last batch to its commit."""
+        self.paused_until = 0
+        self._ns_per_work = NOMINAL_NS_PER_WORK
+        self._rested_at = 0
+        """When the idle time will have made up for all entries that were applied."""
+
+    def has_space(self, disk_latency_ms: int) -> bool:
+        """Whether a batch with work may be proposed. The batch itself may overshoot."""
+        commit_latency_ms = max(min(self.commit_latency_ms, MAX_COMMIT_LATENCY_MS), 2 * disk_latency_ms)
+        return self.used_work * self._ns_per_work < (TARGET_BACKLOG_MS + commit_latency_ms) * 1_000_000
+
+    def is_paused(self, work: int, now: int) -> bool:
+        """Whether a batch must wait for `paused_until`."""
+        return now < self.paused_until and self.used_work + work > MAX_WORK_IN_PAUSE
+
+    def record_work(self, work: int, command_count: int, duration_ns: int) -> None:
+        """Record how long it has taken to apply one of this node's batches."""
+        if work >= MIN_MEASURED_WORK:
+            measured_ns = duration_ns // (work + WORK_PER_COMMAND * command_count)
+            mean_ns = (self._ns_per_work + measured_ns) // 2
+            self._ns_per_work = min(max(mean_ns, MIN_NS_PER_WORK), MAX_NS_PER_WORK)
+
+    def record_busy_time(self, started_at: int, ended_at: int) -> None:
+        """Record a period in which entries were applied, whichever node has proposed them."""
+        busy_ms = ended_at - started_at
+        rested_at = max(self._rested_at, started_at) + busy_ms + busy_ms // BUSY_MS_PER_IDLE_MS
+        self._rested_at = min(rested_at, ended_at + MAX_PAUSE_MS)
+
+    def start_pause(self) -> None:
+        """Pause after work of this node's own. A pause after every entry would let other nodes starve its users."""
+        # The node stays idle while the next batch commits.
+        self.paused_until = self._rested_at - self.commit_latency_ms
