@@ -52,6 +52,7 @@ from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.body_splitter import BodySplitter
 from danube_raft.node.kv_server.clients.dropped_replies import DroppedReplies
+from danube_raft.node.kv_server.clients.intake import MIN_LARGE_BODY_BYTES, Intake
 from danube_raft.node.kv_server.clients.request_log import RequestLog
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.clients.usage import LARGE_MESSAGE_BYTES
@@ -182,8 +183,10 @@ class KvServer(Handler):
         self._usage_service = UsageService(replica, read_queue, self.access, self.watches, self._polls, host)
         self._level_raiser = LevelRaiser(replica, self.writes)
         level_confirmation = LevelConfirmation(replica, self.writes)
+        self._intake = Intake(replica, self._on_client_message, self._stopwatch)
 
         self._services: tuple[Service, ...] = (
+            self._intake,
             catch_up,
             self._shutdown,
             self._memory,
@@ -245,6 +248,8 @@ class KvServer(Handler):
                 if self._postponed_messages:
                     # Preserve the order of each client's requests.
                     self._postponed_messages.append(message)
+                elif self._intake.waiting_counts or len(message.body) >= MIN_LARGE_BODY_BYTES:
+                    self._intake.receive(message, now)
                 else:
                     self._on_client_message(message, now)
             elif isinstance(message, ClientDisconnected):
@@ -266,7 +271,7 @@ class KvServer(Handler):
             postponed_messages = self._postponed_messages
             self._postponed_messages = []
             for message in postponed_messages:
-                self._on_client_message(message, now)
+                self._intake.receive(message, now)
 
         replica = self.replica
         wake_time_by_service = replica.timers
