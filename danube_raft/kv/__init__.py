@@ -6,6 +6,7 @@
 | keys and their version history | `record.py`, `history.py`, `chains.py` |
 | the time, cause and sender of each revision | `audit.py` |
 | transactions | `transaction.py` |
+| the estimated work of a write | `work.py` |
 | leases and TTLs | `leases.py` |
 | locks, and the index of their queues | `locks.py`, `lock_index.py` |
 | deduplication of retried writes | `sessions.py`, `expired_sessions.py`, `results.py` |

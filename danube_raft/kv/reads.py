@@ -85,6 +85,8 @@ ReadOutcome = tuple[WireArray, int, int, bytes | None]
 
 The resume token is set if none of the visited keys matched. The read must then be resumed before responding."""
 NO_RESULT: WireArray = ()
+SORTED_BYTES_PER_WORK_UNIT = 4_000
+"""Sorting values of this total size can take as long as visiting one key."""
 
 
 def get(history: History, key: AnyKey, revision: int | None = None) -> Record | None:
@@ -261,10 +263,14 @@ def _read_txn(history: History, op: ReadTxnOp, page_limits: PageLimits, lock_ind
     except RequestTooLarge:
         if op.max_bytes is None:
             raise
-        return NO_RESULT, txn_draft.records_visited, 0, None
+        return NO_RESULT, _count_scan_work(txn_draft), 0, None
 
-    work_units = txn_draft.records_visited + count_branch_items(op.then + op.else_)
+    work_units = _count_scan_work(txn_draft) + count_branch_items(op.then + op.else_)
     return result, work_units, txn_draft.bytes_returned, None
+
+
+def _count_scan_work(txn_draft: ReadTxnDraft) -> int:
+    return txn_draft.records_visited + txn_draft.sorted_value_bytes // SORTED_BYTES_PER_WORK_UNIT
 
 
 def _range(history: History, op: key_ops.RangeOp, page_limits: PageLimits) -> ReadOutcome:

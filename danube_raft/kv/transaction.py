@@ -616,6 +616,8 @@ class ReadTxnDraft(TxnDraft):
         super().__init__(history, FEATURE_LEVEL, 0, lock_index=lock_index)
         if max_bytes is not None:
             self._max_records = min(self._max_records, max_bytes // WIRE_OVERHEAD_BYTES)
+        self.sorted_value_bytes = 0
+        """Comparing large values takes time that `records_visited` does not show."""
         self._max_count_keys = max_count_keys
         self._max_result_bytes = max_bytes or MAX_INTEGER
 
@@ -623,6 +625,13 @@ class ReadTxnDraft(TxnDraft):
         super()._consume_read_budget(size, records)
         if self.bytes_returned > self._max_result_bytes:
             raise RequestTooLarge(READ_LIMIT_MESSAGE)
+
+    def _sort(self, step: RangeStep, matches: Iterator[Record], limit: int) -> list[Record]:
+        if step.order != "value":
+            return super()._sort(step, matches, limit)
+        records = list(matches)
+        self.sorted_value_bytes += sum(map(len, filter(None, map(itemgetter(VALUE), records))))
+        return super()._sort(step, iter(records), limit)
 
     def _count(self, span: Span, revision: int | None) -> int:
         count, work_units = count_keys_at(self._history, span, revision or self._history.revision, self._max_count_keys)

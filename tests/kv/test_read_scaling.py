@@ -188,3 +188,14 @@ def test_cpu_work_per_write_does_not_grow_with_unrelated_watches(start, credit):
         return count_executed_lines(lambda: drain(watches))
 
     assert measure(200) == measure(20)
+
+
+def test_read_txn_is_charged_for_the_values_that_it_sorts():
+    store = Driver()
+    store.batch([request("put", f"/{number}", bytes(100_000)) for number in range(10)])
+
+    def count_work(order):
+        step = "range", "/", 1, True, None, None, None, order
+        return reads.execute_read(store.machine.history, request("read_txn", (), (step,)), BOUNDS)[1]
+
+    assert count_work("value") == count_work("version") + 1_000_000 // reads.SORTED_BYTES_PER_WORK_UNIT
