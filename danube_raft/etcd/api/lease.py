@@ -31,9 +31,10 @@ from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.kv.limits import LEASE_PAGE_SIZE
 from danube_raft.node.renewal_delay import HoldBackoff, choose_renewal_delay_ms
 from danube_raft.wire.byte_key import key_bytes
-from danube_raft.wire.client import REPLY_RESULT, WireReply
+from danube_raft.wire.client import REPLY_RESULT, STALE, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp, StatusOp
 from danube_raft.wire.codec import as_named_tuple
+from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.lease_operations import (
     LeaseGrantOp,
     LeaseKeepAliveOp,
@@ -42,7 +43,7 @@ from danube_raft.wire.lease_operations import (
     LeaseRow,
     LeaseTimeToLiveOp,
 )
-from danube_raft.wire.limits import MAX_ETCD_TTL_S, MAX_INTEGER, MAX_LEASES_PER_COMMAND
+from danube_raft.wire.limits import MAX_ETCD_TTL_S, MAX_INTEGER, MAX_LEASE_ID, MAX_LEASES_PER_COMMAND
 
 TTL_MIN_S: Final = 2
 """As in etcd, because a shorter lease could expire during an election."""
@@ -61,6 +62,9 @@ ROUND_INTERVAL_S: Final = 0.3
 """The interval between the rounds of idle calls. The Go client repeats a request that has no response after 0.5 s."""
 MAX_TRACKED_LEASES: Final = 64
 """Maximum leases per call whose due time is tracked. The renewal of any other lease does not wait."""
+MAX_LEASES_PER_STEP = 2_000
+"""How much of a listing is encoded before other requests are served."""
+_LEASE_ID_COUNT: Final = MAX_LEASE_ID + 1
 _HEADER_ONLY_REQUEST: Final = NodeRequest(StatusOp())
 """A request that is sent only for its response header. It needs no permission."""
 
@@ -120,19 +124,25 @@ def time_to_live(request: Any) -> Procedure:
 
 def list_leases(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
     """Serve LeaseLeases: list all leases, earliest expiry first."""
-    lease_rows: list[LeaseRow] = []
+    sort_keys: list[int] = []
     while True:
         # The last ID is requested again, because its successor may need a higher feature level.
-        first_lease = lease_rows.pop().lease if lease_rows else 0
+        first_lease = sort_keys.pop() % _LEASE_ID_COUNT if sort_keys else 0
         reply = yield NodeRequest(LeaseListOp(first=first_lease))
-        page = LeaseListOp.read_result(reply[REPLY_RESULT:]).rows
-        lease_rows += [as_named_tuple(LeaseRow, lease_row) for lease_row in page]
+        page = [as_named_tuple(LeaseRow, row) for row in LeaseListOp.read_result(reply[REPLY_RESULT:]).rows]
+        # Integers take less memory than rows, and sort faster.
+        sort_keys += [row.remaining_ms * _LEASE_ID_COUNT + row.lease for row in page]
         if len(page) < LEASE_PAGE_SIZE:
             break
 
+    sort_keys.sort()
     response = messages.LeaseLeasesResponse()
-    for lease_row in sorted(lease_rows, key=lambda lease_row: lease_row.remaining_ms):
-        response.leases.add(ID=to_etcd_lease_id(lease_row.lease))
+    for start in range(0, len(sort_keys), MAX_LEASES_PER_STEP):
+        if start:
+            # Concurrent listings end together, and other clients would wait for all of them.
+            yield NodeRequest(EMPTY_RANGE_READ, STALE)
+        for sort_key in sort_keys[start : start + MAX_LEASES_PER_STEP]:
+            response.leases.add(ID=to_etcd_lease_id(sort_key % _LEASE_ID_COUNT))
     return with_header(response, reply)
 
 
