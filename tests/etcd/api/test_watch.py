@@ -1,6 +1,7 @@
 """The Watch service, with the test in the role of the node."""
 
 import copy
+import weakref
 
 import pytest
 
@@ -358,3 +359,19 @@ async def test_progress_query_of_many_watches_is_sent_in_batches(monkeypatch):
         assert len(call.link.requests) <= 2
         reply_with_positions(call, 5, 5)
     assert take_ids_and_revisions(call) == [(-1, 5)]
+
+
+async def test_compacted_watch_is_freed_and_withholds_progress_until_cancelled():
+    call = call_with_watches(2)
+    compacted_watch = weakref.ref(call.link.watch_callbacks[1].__self__)
+    call.link.watch_callbacks.pop()(COMPACTED)
+    assert compacted_watch() is None
+    call.take_responses()
+
+    call.send(progress_request={})
+    reply_with_positions(call, 5, 5)
+    assert call.take_responses() == []
+    call.send(cancel_request={"watch_id": 1})
+    call.send(progress_request={})
+    reply_with_positions(call, 5, 5)
+    assert take_ids_and_revisions(call) == [(1, 1), (-1, 5)]

@@ -150,7 +150,7 @@ class ProgressNotifier:
         have_all_caught_up = queried_watches and all(
             watch in synced_revisions and synced_revisions[watch] >= watch.start_revision for watch in queried_watches
         )
-        if have_all_caught_up:
+        if have_all_caught_up and not self._stream.compacted_ids:
             revision = min(synced_revisions[watch] for watch in queried_watches)
             # Clients apply the response to every watch whose `created` they have received.
             can_all_report = all(

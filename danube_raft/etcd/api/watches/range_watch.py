@@ -96,6 +96,7 @@ class WatchOwner(Protocol):
     is_closed: bool
     start_limiter: WatchStarts
     watches_by_id: dict[int, RangeWatch]
+    compacted_ids: set[int]
     watches_awaiting_credit: set[RangeWatch]
     has_unread_responses: bool
     were_credentials_accepted: bool
@@ -105,6 +106,7 @@ class WatchOwner(Protocol):
     def write(self, revision: int, *parts: bytes) -> None: ...
     def send_queued_responses(self) -> None: ...
     def remove(self, watch: RangeWatch) -> None: ...
+    def keep_only_id(self, watch: RangeWatch) -> None: ...
     def close_to_force_login(self, text: str) -> None: ...
 
 
@@ -406,6 +408,7 @@ class RangeWatch:
         if reply[REPLY_STATUS] == Compacted.code:
             # etcd's header has no revision here.
             oldest_revision = translate_error(reply).details + 1
+            self._stream.keep_only_id(self)
             self._stream.send(0, watch_id=self.id, canceled=True, compact_revision=oldest_revision)
         elif reason := self._cancel_reason(reply):
             self._stream.remove(self)

@@ -47,6 +47,8 @@ class WatchStream:
         self.is_closed = False
         self.start_limiter = start_limiter_for_link(client.link)
         self.watches_by_id: dict[int, RangeWatch] = {}
+        self.compacted_ids: set[int] = set()
+        """Only the id of a compacted watch is kept, because the node does not count the watch's memory."""
         self.watches_awaiting_credit: set[RangeWatch] = set()
         """The watches whose events the client has not read yet."""
         self.has_unread_responses = False
@@ -75,7 +77,9 @@ class WatchStream:
 
         A client with a token first logs in again, and closes its watches if that fails.
         """
-        return "token" not in self.call.exchange.headers.fields and all(
+        if self.compacted_ids or "token" in self.call.exchange.headers.fields:
+            return False
+        return all(
             watch.resume_revision > compaction_revision or not watch.was_create_response_sent
             for watch in self.watches_by_id.values()
         )
@@ -83,7 +87,7 @@ class WatchStream:
     def on_request(self, request: Any) -> None:
         """Process a request of the client."""
         kind = request.WhichOneof("request_union")
-        if len(self._response_queue) >= MAX_QUEUED_RESPONSES + len(self.watches_by_id):
+        if len(self._response_queue) >= MAX_QUEUED_RESPONSES + len(self.watches_by_id) + len(self.compacted_ids):
             self.close()
             self.call.finish(status=Status.RESOURCE_EXHAUSTED, text=TOO_MANY_REQUESTS)
         elif kind == "create_request":
@@ -112,22 +116,29 @@ class WatchStream:
             return "etcdserver: mvcc: required revision has been compacted"
         if request.range_end not in (b"", b"\0") and request.range_end <= request.key:
             return "mvcc: watcher range is empty"
-        if request.watch_id and request.watch_id in self.watches_by_id:
+        if request.watch_id and self._is_in_use(request.watch_id):
             return "mvcc: duplicate watch ID provided on the WatchStream"
         return self.start_limiter.shares.find_rejection(self.share_holder)
 
+    def _is_in_use(self, watch_id: int) -> bool:
+        return watch_id in self.watches_by_id or watch_id in self.compacted_ids
+
     def _allocate_id(self) -> int:
-        while self._next_id in self.watches_by_id:
+        while self._is_in_use(self._next_id):
             self._next_id += 1
         watch_id = self._next_id
         self._next_id += 1
         return watch_id
 
     def _cancel(self, watch_id: int) -> None:
-        watch = self.watches_by_id.get(watch_id)
-        if watch is not None:
-            self.remove(watch)
-            self._response_queue.append({"watch_id": watch_id, "canceled": True})
+        if watch_id in self.watches_by_id:
+            self.remove(self.watches_by_id[watch_id])
+        elif watch_id in self.compacted_ids:
+            self.compacted_ids.remove(watch_id)
+            self.start_limiter.shares.count(self.share_holder, -1)
+        else:
+            return
+        self._response_queue.append({"watch_id": watch_id, "canceled": True})
 
     def send_queued_responses(self) -> None:
         """Send the queued responses, up to the first watch that still waits for the node."""
@@ -168,6 +179,13 @@ class WatchStream:
         self.watches_awaiting_credit.discard(watch)
         self._progress_notifier.unsubscribe(watch)
 
+    def keep_only_id(self, watch: RangeWatch) -> None:
+        """Close a compacted watch. Its id stays in use, and counts towards the limit."""
+        if self.watches_by_id.get(watch.id) is watch:
+            self.remove(watch)
+            self.compacted_ids.add(watch.id)
+            self.start_limiter.shares.count(self.share_holder, 1)
+
     def close_to_force_login(self, text: str) -> None:
         """End the call, because its credentials are no longer valid. A call cannot change them.
 
@@ -194,8 +212,9 @@ class WatchStream:
 
         # The client may already be resuming the watches on a new call.
         watches = list(self.watches_by_id.values())
-        self.start_limiter.shares.count(self.share_holder, -len(watches))
+        self.start_limiter.shares.count(self.share_holder, -len(watches) - len(self.compacted_ids))
         self.watches_by_id.clear()
+        self.compacted_ids.clear()
         self.watches_awaiting_credit.clear()
         self._close_watches(watches)
 

@@ -39,6 +39,8 @@ STORE_DIVISOR: Final = 4
 """The sizing rule leaves more than this fraction of the store's size free."""
 MEASURE_INTERVAL_MS: Final = 1_000
 REJECTION_MEASURE_INTERVAL_MS: Final = 50
+REJECTION_REPORT_MS: Final = 60_000
+"""For this time after a rejection, `diagnostics` reports the memory as full."""
 
 
 def estimate_watch_bytes(request: ClientRequest, prefix_count: int, is_from_etcd_port: bool = False) -> int:
@@ -70,6 +72,7 @@ class WatchMemory:
         """The total beyond which only users who hold little get a watch."""
         self._store_reserve_bytes = 0
         self._has_headroom = True
+        self._rejected_at = -NEVER
         self._measured_at = -NEVER
         self._measured_total_bytes = 0
 
@@ -83,7 +86,8 @@ class WatchMemory:
         if self.exceeds_allowance and now >= self._measured_at + MEASURE_INTERVAL_MS:
             self._measure(now)
         diagnostics: NodeDiagnostics = {"watch_memory_bytes": self.total_bytes}
-        is_memory_full = self.exceeds_allowance and not self._has_headroom
+        has_rejected = now < self._rejected_at + REJECTION_REPORT_MS
+        is_memory_full = self.exceeds_allowance and (has_rejected or not self._has_headroom)
         if is_memory_full or self.etcd_port_watch_count >= MAX_WATCHES_PER_ETCD_PORT:
             user = max(self._bytes_by_user, key=self._bytes_by_user.__getitem__)
             diagnostics["watches_exhausted_by"] = _describe_user(user)
@@ -101,6 +105,7 @@ class WatchMemory:
         # The reserve comes out of the headroom, so it must not grow with the limit.
         ignored_bytes = self._limit_bytes - self._store_reserve_bytes
         if not has_room(self._store_reserve_bytes, self.total_bytes - ignored_bytes, weight * held_bytes, size):
+            self._rejected_at = now
             raise Overloaded(
                 f"this node has no memory for more watches: they take about {self.total_bytes // MIB} MiB, and yours "
                 f"{held_bytes // MIB} MiB; close watches, or give the node more memory",
