@@ -159,15 +159,25 @@ class SnapshotUnusable(NamedTuple):
 # ---------------------------------------------------------------- consensus → kv-server
 
 
+UNKNOWN_ROUND_TRIP_MS = 1_000
+"""Makes the proposal window assume long round trips: none is measured yet, or a voter runs a release up to 0.10.0."""
+
+
 class Committed(NamedTuple):
     """Committed entries in index order, with no-ops and configurations. Sent at monotonic `at_ms` (0: unknown).
 
     `disk_latency_ms` is the duration of the last log write on this node, or on a slower one that the quorum needs.
+    `foreign_lag_ms` is how late the writes of other nodes make this follower's log (`node/consensus/follower_lag.py`).
+    `round_trip_ms` is the time to the farthest voter and back, without a backlog.
+    `fair_bytes_per_s` is one member's share of what the cluster commits (`node/consensus/fair_share.py`).
     """
 
     entries: tuple[Entry, ...]
     at_ms: int = 0
     disk_latency_ms: int = 0
+    foreign_lag_ms: int = 0
+    round_trip_ms: int = UNKNOWN_ROUND_TRIP_MS
+    fair_bytes_per_s: int = 0
 
 
 class Received(NamedTuple):

@@ -502,7 +502,8 @@ class VoterState(NamedTuple):
     The remaining fields exist since 0.8.0. As the leader, the sender would commit within `commit_ms`; NEVER if it
     cannot lead. `best_ms` and `worst_ms` are the response times of `voter_ids`. `disk_wait_ms` is the age of its oldest
     write that awaits the disk, and `write_wait_ms` of its oldest that awaits a commit. `backoff_ms` is for the next
-    leader (`node/consensus/leadership/backoff.py`).
+    leader (`node/consensus/leadership/backoff.py`). `has_short_queue` is false up to 0.10.0, whose proposal window
+    aims at a higher latency.
     """
 
     time_ms: int
@@ -517,6 +518,7 @@ class VoterState(NamedTuple):
     disk_wait_ms: int = 0
     write_wait_ms: int = 0
     backoff_ms: int = 0
+    has_short_queue: bool = False
 
     @property
     def disk_ms(self) -> int:

@@ -1,9 +1,10 @@
-"""A link of limited bandwidth, which its connections share equally, as TCP does in the long run.
+"""A link of limited bandwidth, which its connections share equally, as TCP does in the long run, or by weight.
 
 Each connection transfers one frame at a time. A small frame therefore waits for the earlier frames of its own
 connection, but not for those of another. Slow start and the queues of routers are not modeled.
 """
 
+from collections import defaultdict
 from math import ceil
 
 from tests.simulator.schedule import SECOND
@@ -14,6 +15,8 @@ class Bottleneck:
 
     def __init__(self, schedule, bytes_per_s, on_transferred):
         self.bytes_per_s = bytes_per_s
+        self.weights = defaultdict(lambda: 1)
+        """By connection."""
         self._schedule = schedule
         self._on_transferred = on_transferred
         self._remaining_bytes = {}
@@ -39,14 +42,18 @@ class Bottleneck:
     def _advance(self):
         passed_bytes = (self._schedule.now - self._updated_at) * self.bytes_per_s / SECOND
         self._updated_at = self._schedule.now
+        total_weight = self._sum_weights()
         for connection in self._remaining_bytes:
-            self._remaining_bytes[connection] -= passed_bytes / len(self._remaining_bytes)
+            self._remaining_bytes[connection] -= passed_bytes * self.weights[connection] / total_weight
+
+    def _sum_weights(self):
+        return sum(self.weights[connection] for connection in self._remaining_bytes)
 
     def _set_timer(self):
         self._timer_generation += 1
-        if remaining_bytes := self._remaining_bytes:
-            connection = min(remaining_bytes, key=remaining_bytes.get)
-            delay_us = ceil(remaining_bytes[connection] * len(remaining_bytes) * SECOND / self.bytes_per_s)
+        if weighted_bytes := {each: size / self.weights[each] for each, size in self._remaining_bytes.items()}:
+            connection = min(weighted_bytes, key=weighted_bytes.get)
+            delay_us = ceil(weighted_bytes[connection] * self._sum_weights() * SECOND / self.bytes_per_s)
             self._schedule.after(max(0, delay_us), self._finish_transfer, self._timer_generation, connection)
 
     def _finish_transfer(self, timer_generation, connection):

@@ -26,6 +26,7 @@ from typing import Any
 from danube_raft.config import NEVER
 from danube_raft.errors import NoLeader
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.follower_lag import FollowerLag
 from danube_raft.node.consensus.wait_tracker import WaitTracker
 from danube_raft.raft.core import Core
 from danube_raft.raft.output import ReadId
@@ -75,6 +76,7 @@ class Forwarding(Collaborator):
         """This node's batches that the leader has yet to commit, by seq."""
         self.awaited_read_index = 0
         """The last index that a read of this node waits for."""
+        self.lag = FollowerLag(self._node_id)
 
         self._term = 0
         self._last_epoch_and_seq_by_node: dict[int, tuple[int, int]] = {}
@@ -163,9 +165,14 @@ class Forwarding(Collaborator):
         self._received_indexes.clear()
         self._reported_index = 0
         self._state.heartbeats.received_index = 0
+        self.lag.clear()
 
     def _on_heartbeat(self, core: Core, header: peer.Header, heartbeat: peer.Heartbeat, now: int) -> None:
-        if header.term == core.term and self.forwarded_batches.stall_ms(now) >= MIN_SLOW_WRITE_MS:
+        if header.term != core.term:
+            return
+        if self.lag.is_lagging or heartbeat.commit_index > core.log.last_index:
+            self.lag.record_heartbeat(heartbeat.commit_index, core.log.last_index, now)
+        if self.forwarded_batches.stall_ms(now) >= MIN_SLOW_WRITE_MS:
             self._state.heartbeats.received_index = heartbeat.received_index
             self._record_receipt(core, header.sender, core.log.last_index)
 

@@ -36,6 +36,7 @@ from danube_raft.node.consensus.collaborator import (
     NonMemberHandler,
     RaftObserver,
 )
+from danube_raft.node.consensus.fair_share import FairShare
 from danube_raft.node.consensus.faults.disk_space import DiskSpace
 from danube_raft.node.consensus.faults.disk_stall import DiskStall
 from danube_raft.node.consensus.faults.lost_files import LostFiles
@@ -132,6 +133,7 @@ class Consensus(Handler):
         self._deferrable_message_count = 0
         """Number of messages in `kv_outbox` that may wait until `_kv_outbox_flush_deadline`."""
         self._kv_outbox_flush_deadline = NEVER
+        self._fair_share = FairShare()
         self._housekeeping_deadline = NEVER
         """When housekeeping must run even if no message arrives."""
         self._committed_entry_count = 0
@@ -442,7 +444,16 @@ class Consensus(Handler):
         """Queue committed entries for the kv-server, without delay if a client or read on this node awaits one."""
         state = self._state
         disk_latency_ms = max(core.disk.last_latency_ms, core.disk.quorum_latency_ms)
-        state.kv_outbox.append(local.Committed(entries, now, disk_latency_ms))
+        lag = self._forwarding.lag
+        if lag.is_lagging:
+            lag.record_late_entries(entries, now)
+        share = self._fair_share
+        if now >= share.next_sample_at:
+            share.sample(self._snapshot_coordinator.count_committed_bytes(), len(core.configuration.members), now)
+        round_trip_ms = self._pinger.round_trip_ms
+        state.kv_outbox.append(
+            local.Committed(entries, now, disk_latency_ms, lag.foreign_lag_ms, round_trip_ms, share.bytes_per_s)
+        )
 
         node_id = state.identity.node_id
         own_origins = [entry.origin for entry in entries if entry.origin[ORIGIN_NODE_ID] == node_id]

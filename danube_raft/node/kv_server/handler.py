@@ -458,7 +458,11 @@ class KvServer(Handler):
         replica = self.replica
         started_ns = self._stopwatch()
         self._progress_reported_at = started_ns
-        self.writes.batches.window.disk_latency_ms = message.disk_latency_ms
+        window = self.writes.batches.window
+        window.disk_latency_ms = message.disk_latency_ms
+        window.foreign_lag_ms = message.foreign_lag_ms
+        window.round_trip_ms = message.round_trip_ms
+        window.fair_bytes_per_s = message.fair_bytes_per_s
 
         applied_bytes = 0
         # A garbage collection in the middle of a large delete would be slow.

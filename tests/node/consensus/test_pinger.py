@@ -146,3 +146,11 @@ def test_follower_reports_its_own_pause_for_an_election_timeout():
     assert peers.ping().commit_ms >= 200
     peers.run(600)
     assert peers.ping().commit_ms < 200
+
+
+@pytest.mark.parametrize(("has_short_queue", "expected_ms"), [(True, 200), (False, local.UNKNOWN_ROUND_TRIP_MS)])
+def test_window_gets_the_longest_round_trip_unless_a_voter_is_older(has_short_queue, expected_ms):
+    peers = lead({1: 60, 3: 200})
+    peers.reply_fields["has_short_queue"] = has_short_queue
+    peers.run(3_000)
+    assert peers.node.consensus._pinger.round_trip_ms == pytest.approx(expected_ms, abs=2 * STEP_MS)

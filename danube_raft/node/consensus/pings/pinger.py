@@ -66,6 +66,9 @@ class Pinger(Collaborator):
         self._is_urgent = False
         """Whether the next round asks the other voters to ping more often too."""
 
+        self.round_trip_ms = local.UNKNOWN_ROUND_TRIP_MS
+        """The best recent response time of the farthest voter that has replied."""
+
         self._leading_since = NEVER
         self._unresponsive_ids: set[int] = set()
         self._heartbeat_round_trips = Histogram()
@@ -156,6 +159,16 @@ class Pinger(Collaborator):
         latencies_ms = [reply.disk_latency_ms for reply in self._spare_voters.recent_replies(now).values()]
         core.disk.record_peer_latencies([each for each in latencies_ms if each >= 0], len(core.configuration.voters))
         self._track_unresponsive_voters(core, now)
+        self.round_trip_ms = self._find_round_trip_ms(core)
+
+    def _find_round_trip_ms(self, core: Core) -> int:
+        voter_ids = core.configuration.voters
+        histories = [history for node_id, history in self._state.pings.items() if node_id in voter_ids]
+        if any(history.reply and not history.reply.has_short_queue for history in histories):
+            # This node's window must aim as high as that voter's, or it would get no share of a saturated link.
+            return local.UNKNOWN_ROUND_TRIP_MS
+        round_trips_ms = [min(history.response_ms) for history in histories if history.response_ms]
+        return max(round_trips_ms, default=local.UNKNOWN_ROUND_TRIP_MS if histories else 0)
 
     def _pinged_ids(self, core: Core) -> list[int]:
         voter_ids = {*core.configuration.voters, *core.configuration.outgoing}
@@ -188,6 +201,7 @@ class Pinger(Collaborator):
             disk_wait_ms=core.disk.pending_ms(now),
             write_wait_ms=self.write_wait_ms(core, now),
             backoff_ms=self._state.successor_backoff_ms,
+            has_short_queue=True,
         )
 
     def _estimate_commit_ms(self, core: Core, link_ms: dict[int, int], now: int) -> int:

@@ -70,6 +70,7 @@ class SnapshotCoordinator(Collaborator):
         self._outbox = state.outbox
         self._log_retention = Retention(state.config)
         self.record_committed = self._log_retention.record_committed
+        self.count_committed_bytes = self._log_retention.count_committed_bytes
         self._lagging_peers = LaggingPeers(state.config.snapshot_pin_ms)
         self._sender = SnapshotSender(state.config, state.outbox, state.send, describe_node)
         self.bytes_left_to_send = self._sender.bytes_left_to_send
@@ -383,6 +384,10 @@ class Retention:
         self._committed_bytes += sum(map(entry_bytes, entries))
         if self._committed_bytes - self._size_checkpoints[-1].total_bytes >= self._checkpoint_interval_bytes:
             self._size_checkpoints.append(_LogSizeCheckpoint(entries[-1].index, self._committed_bytes))
+
+    def count_committed_bytes(self) -> int:
+        """The size of all entries that were committed in this boot."""
+        return self._committed_bytes
 
     def add_snapshot(self, snapshot: SnapshotDone) -> bool:
         """Add a durable snapshot. False: it is stale, because a newer one exists."""

@@ -3,11 +3,15 @@
 A proposal cannot be withdrawn. Without a limit, an overload would fill the links and the log with writes that commit
 only after their clients have given up. The excess therefore waits in `batch_queue.py`, where it can still be rejected.
 
-The window holds what the cluster completes within a *target latency*, which is a third of the writes' timeout.
-A slow fsync adds up to 40 % of the timeout, because fewer bytes would not shorten it. Each applied batch measures that
-amount by Little's law, whether the bottleneck is a link, a disk or a CPU:
+The window holds what the cluster completes within a *target latency*, because every write waits for the bytes in
+flight. Each applied batch measures that amount by Little's law, whether the bottleneck is a link, a disk or a CPU:
 
     bytes in flight when it was proposed × target latency / its latency
+
+The target is one second, and at most a third of the writes' timeout. Long round trips and slow disks raise it to that
+limit, as does a window with too few batches, or with less than this node's share (`consensus/fair_share.py`).
+Delays that fewer bytes would not shorten are added: a slow fsync, and the lag of a follower behind the writes of other
+nodes (`consensus/follower_lag.py`).
 
 A light load measures too little, so only a batch that has missed its target shrinks the window.
 
@@ -15,6 +19,8 @@ On slow disks, the first measurement takes a whole fsync. Until then, the window
 """
 
 from __future__ import annotations
+
+from danube_raft.wire.local import UNKNOWN_ROUND_TRIP_MS
 
 INITIAL_WINDOW_BYTES = 256 << 10
 MIN_WINDOW_BYTES = 64 << 10
@@ -29,6 +35,14 @@ MIN_TARGET_LATENCY_MS = 500
 """Exceeds the round trip between continents, so that a client with a short timeout does not throttle the others."""
 MAX_TARGET_LATENCY_MS = 3_000
 """Clients with long timeouts must not delay lease renewals without limit."""
+SUFFICIENT_QUEUE_MS = 1_000
+"""A longer queue makes a saturated link or CPU no faster, and delays the writes of every user at every node."""
+BASE_LATENCY_FACTOR = 4
+"""A follower's write takes two round trips. With this factor, they do not limit the growth of the window."""
+PIPELINE_BATCHES = 1.5
+"""With the overshoot of `has_space`, two large batches are in flight: one is forwarded while the other replicates."""
+LAG_FACTOR = 2
+"""The other nodes keep the latency at their target. With the lag alone, the window could not grow as the lag does."""
 
 
 class ProposalWindow:
@@ -41,7 +55,10 @@ class ProposalWindow:
         self.used_bytes = 0
         self._bytes_per_ms = INITIAL_WINDOW_BYTES / 1_000
         self.disk_latency_ms = 0
-        """As in the last `local.Committed`."""
+        self.foreign_lag_ms = 0
+        self.round_trip_ms = UNKNOWN_ROUND_TRIP_MS
+        self.fair_bytes_per_s = 0
+        """These four are as in the last `local.Committed`."""
         self.peak_latency_ms = 0
         """The highest recent latency. It fades with each batch."""
         self._measured_at = 0
@@ -54,14 +71,15 @@ class ProposalWindow:
         timely_bytes = self._bytes_per_ms * remaining_ms * REMAINING_TIME_FRACTION
         return self.used_bytes < max(LIGHT_LOAD_BYTES, min(self.limit_bytes, timely_bytes))
 
-    def adapt(self, load_bytes: int, since: int, now: int, timeout_ms: int, *, is_applied: bool = True) -> None:
-        """Adapt to `load_bytes` that were applied, or only received, between these times."""
+    def adapt(
+        self, load_bytes: int, since: int, now: int, timeout_ms: int, *, batch_bytes: int = 0, is_applied: bool = True
+    ) -> None:
+        """Adapt to `load_bytes` that were applied, or only received, between these times. `batch_bytes` came last."""
         if load_bytes < LIGHT_LOAD_BYTES:
             return
 
         latency_ms = now - since
-        target_ms = min(max(timeout_ms // 3, MIN_TARGET_LATENCY_MS), MAX_TARGET_LATENCY_MS)
-        target_ms += min(2 * self.disk_latency_ms, timeout_ms * 2 // 5)
+        target_ms = self._choose_target_ms(load_bytes, batch_bytes, latency_ms, timeout_ms)
         if is_applied:
             self._measured_at = now
             self.peak_latency_ms = max(latency_ms, self.peak_latency_ms * 15 // 16)
@@ -75,3 +93,19 @@ class ProposalWindow:
             self.limit_bytes = max(capacity_bytes, MIN_WINDOW_BYTES)
         self._bytes_per_ms = max(capacity_bytes, self.limit_bytes) / target_ms
         self.max_batch_bytes = min(self._configured_batch_bytes, self.limit_bytes // MIN_BATCHES_PER_WINDOW)
+
+    def _choose_target_ms(self, load_bytes: int, batch_bytes: int, latency_ms: int, timeout_ms: int) -> int:
+        max_queue_ms = min(max(timeout_ms // 3, MIN_TARGET_LATENCY_MS), MAX_TARGET_LATENCY_MS)
+        max_target_ms = self._add_delays(max_queue_ms, timeout_ms)
+        base_latency_ms = self.round_trip_ms + self.disk_latency_ms
+        target_ms = self._add_delays(SUFFICIENT_QUEUE_MS + BASE_LATENCY_FACTOR * base_latency_ms, timeout_ms)
+
+        min_window_bytes = max(PIPELINE_BATCHES * batch_bytes, self.fair_bytes_per_s * target_ms / 1_000)
+        min_window_latency_ms = int(latency_ms * min_window_bytes / load_bytes)
+        return min(max(target_ms, min_window_latency_ms), max_target_ms)
+
+    def _add_delays(self, queue_ms: int, timeout_ms: int) -> int:
+        """Add the delays that fewer bytes would not shorten."""
+        target_ms = queue_ms + min(2 * self.disk_latency_ms, timeout_ms * 2 // 5)
+        lagging_target_ms = min(target_ms + LAG_FACTOR * self.foreign_lag_ms, timeout_ms * 4 // 5)
+        return max(target_ms, lagging_target_ms)
