@@ -400,7 +400,7 @@ class BatchQueue:
         self._release_batch(batch)
         has_deadline = batch.timeout_ms <= MAX_REQUEST_DURATION_MS
         if has_deadline and not batch.is_renewals:
-            self.window.adapt(batch.load_bytes, batch.proposed_at, now, batch.timeout_ms)
+            self.window.adapt(batch.load_bytes, batch.proposed_at, now, batch.timeout_ms, batch_bytes=batch.size)
         return batch
 
     def requeue_unapplied(self, batch: Batch) -> None:
