@@ -153,4 +153,4 @@ def test_window_gets_the_longest_round_trip_unless_a_voter_is_older(has_short_qu
     peers = lead({1: 60, 3: 200})
     peers.reply_fields["has_short_queue"] = has_short_queue
     peers.run(3_000)
-    assert peers.node.consensus._pinger.round_trip_ms == pytest.approx(expected_ms, abs=2 * STEP_MS)
+    assert peers.node.handler._pinger.round_trip_ms == pytest.approx(expected_ms, abs=2 * STEP_MS)
