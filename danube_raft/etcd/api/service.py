@@ -30,7 +30,7 @@ from danube_raft.etcd.api.flow.call_queue import TOO_MANY_REQUESTS, CallQueue, P
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.flow.client_ids import assign_client_id
 from danube_raft.etcd.api.flow.node_link import CONNECTION_LOST_REPLY, NodeLink
-from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn, Turn, TurnResult, send_response
+from danube_raft.etcd.api.flow.turns import CPU_TURN, LONG_LANE, TakeTurn, Turn, TurnResult, send_response
 from danube_raft.etcd.api.records import ACCESS_DENIED_CODES, EtcdError, translate_error
 from danube_raft.etcd.api.request_limits import find_write_size_error
 from danube_raft.etcd.grpc.call import Rpc, Status
@@ -274,7 +274,9 @@ class Execution:
             log.exception("internal error while serving an etcd request")
             self._fail(EtcdError(Status.INTERNAL, "etcdserver: internal error"))
         else:
-            if isinstance(node_request, TakeTurn):
+            if node_request is CPU_TURN:
+                self._wait_for_cpu()
+            elif isinstance(node_request, TakeTurn):
                 self._take_turn(node_request)
             else:
                 self._retryable_request = node_request
@@ -304,6 +306,18 @@ class Execution:
             is_lost = has_timed_out or self._is_cancelled
             has_succeeded = self._request_id != 0 and not is_lost
             slot.queue.leave(slot, has_succeeded, is_lost)
+
+    def _wait_for_cpu(self) -> None:
+        assert self._exchange is not None
+        if self.slot is not None:
+            self.slot.queue.record_later_wait()
+        self._client.link.cpu_turns.add(assign_client_id(self._exchange.connection), self._resume_with_cpu)
+
+    def _resume_with_cpu(self) -> None:
+        """In an overload, every call would otherwise be computed at the last moment, and none would end in time."""
+        margin_s = min(self._timeout_ms / 10_000, MAX_DEADLINE_MARGIN_S)
+        is_late = self.deadline is not None and self.deadline - margin_s <= monotonic()
+        self.step(CONNECTION_LOST_REPLY if self._is_cancelled or is_late else None)
 
     def _take_turn(self, turn_request: TakeTurn) -> None:
         assert self._exchange is not None

@@ -26,7 +26,7 @@ from danube_raft.etcd.api.flow.large_reads import (
     read_in_pages,
     take_turn_for_write,
 )
-from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
+from danube_raft.etcd.api.flow.turns import CPU_TURN, LONG_LANE, TakeTurn
 from danube_raft.etcd.api.kv import delete_range_step, put_step, range_step, read_range_at
 from danube_raft.etcd.api.locks import check_recipe_key_collision
 from danube_raft.etcd.api.records import (
@@ -80,6 +80,8 @@ COMPARE_OPERATORS: Final = ("=", ">", "<", "!=")
 _MOD_REVISION_EQUALS: Final = COMPARE_FIELDS.index("mod_revision"), COMPARE_OPERATORS.index(EQUAL)
 MAX_BATCHED_RANGES: Final = 256
 """The ranges in one request to the node, while the port evaluates a transaction."""
+MAX_IMMEDIATE_ITEMS: Final = 512
+"""A transaction with more conditions and operations waits for its connection's share of the CPU time."""
 
 
 def txn(request: Any, max_txn_ops: int = DEFAULT_MAX_TXN_STEPS) -> Procedure:
@@ -133,7 +135,22 @@ def _run_swap(swap: CompareAndSwapOp, reads_on_failure: bool) -> Procedure:
     return with_header(response, reply)
 
 
+def _has_many_items(request: Any) -> bool:
+    item_count = 0
+    uncounted_txns = [request]
+    while uncounted_txns:
+        current = uncounted_txns.pop()
+        item_count += len(current.compare) + len(current.success) + len(current.failure)
+        if item_count > MAX_IMMEDIATE_ITEMS:
+            return True
+        operations = (*current.success, *current.failure)
+        uncounted_txns += [operation.request_txn for operation in operations if operation.HasField("request_txn")]
+    return False
+
+
 def _run_transaction(request: Any, max_txn_ops: int) -> Procedure:
+    if _has_many_items(request):
+        yield CPU_TURN
     contents = _Contents()
     transaction = _translate_txn(request, max_txn_ops, contents)
     steps = contents.steps

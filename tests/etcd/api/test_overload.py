@@ -13,10 +13,10 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader, Overloaded
-from danube_raft.etcd.api import service
-from danube_raft.etcd.api.flow import backlog, call_queue, call_window, node_link, reply_queue
+from danube_raft.etcd.api import messages, redirects, service, txn
+from danube_raft.etcd.api.flow import backlog, call_queue, call_window, cpu_turns, node_link, reply_queue
 from danube_raft.etcd.api.flow.shared_lists import ListTicket
-from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
+from danube_raft.etcd.api.flow.turns import CPU_TURN, LONG_LANE, TakeTurn
 from danube_raft.etcd.api.service import Client, NodeRequest
 from danube_raft.etcd.grpc.exchange import Caller
 from danube_raft.node.handler import FromClient
@@ -114,7 +114,8 @@ class Port:
         for module in (call_queue, node_link, service):
             monkeypatch.setattr(module, "monotonic", self.loop.time)
         monkeypatch.setattr(backlog, "uniform", random.Random(1).uniform)
-        monkeypatch.setattr(reply_queue, "thread_time", lambda: self.cpu_s)
+        for module in (cpu_turns, reply_queue):
+            monkeypatch.setattr(module, "thread_time", lambda: self.cpu_s)
         monkeypatch.setattr(call_window, "cpu_times", lambda: (int(self.cpu_s * 1e9), 0))
         self.node = ModelNode(self.loop)
         monkeypatch.setattr(node_link, "NodeSocket", self.node.connect)
@@ -163,7 +164,7 @@ class Call:
     def _run_steps(self, steps):
         for step in steps:
             yield step
-            if step is LARGE_GET:
+            if step is LARGE_GET or step is CPU_TURN:
                 self._port.cpu_s += 1 / CAPACITY_PER_S
                 self._port.loop.pause_for(SECOND // CAPACITY_PER_S)
         return SimpleNamespace(SerializeToString=bytes)
@@ -509,3 +510,27 @@ def test_only_cleanup_outlives_its_call(port, sends_deadline):
     Call(port, [PUT, PUT._replace(is_cleanup=True)], 0.02, 2, sends_deadline=sends_deadline)
     port.run_until(3)
     assert port.node.timeouts_ms[2:] == [60_000]
+
+
+def test_long_computations_of_many_connections_do_not_delay_a_small_call(port):
+    heavy_calls = [Call(port, [CPU_TURN, RANGE], timeout_s=10) for _ in range(NODE_SLOTS * 5)]
+    light_call = Call(port, [PUT], timeout_s=10, start_s=0.02)
+    port.run_until(10)
+    assert set(count_outcomes([*heavy_calls, light_call])) == {"ok"}
+    assert light_call.ended_at < 10 / CAPACITY_PER_S
+
+
+def test_long_computation_is_skipped_if_its_call_has_ended(port):
+    calls = [Call(port, [CPU_TURN, RANGE], timeout_s=0.5) for _ in range(100)]
+    port.run_until(10)
+    assert all(call.outcome for call in calls)
+    assert port.cpu_s < 0.6
+    assert port.link.call_queues[READ].window.load == 0
+
+
+@pytest.mark.parametrize(("width", "must_wait"), [(22, False), (23, True)])
+def test_large_transaction_waits_for_cpu_time_before_its_translation(width, must_wait):
+    gets = [{"request_range": {"key": b"a"}}] * width
+    request = messages.TxnRequest(success=[{"request_txn": {"success": gets}}] * width)
+    assert (next(txn.txn(request)) is CPU_TURN) == must_wait
+    assert redirects.is_leader_needed(txn.txn, request)

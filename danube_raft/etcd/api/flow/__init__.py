@@ -10,6 +10,7 @@
     send_queue.py     requests wait for the socket
     backlog.py        rejected requests wait for room in the node
     reply_queue.py    large replies wait for CPU time
+    cpu_turns.py      large transactions wait for CPU time before their translation
 
     patience.py, rejections.py            when the call queue rejects a call; counts the rejections
     node_link.py, pending_request.py      moves each request through the queues; the state of a request

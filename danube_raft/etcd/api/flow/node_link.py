@@ -41,6 +41,7 @@ from danube_raft.etcd.api.flow.batch_window import (
 )
 from danube_raft.etcd.api.flow.batcher import Batcher
 from danube_raft.etcd.api.flow.call_queue import StartedCall, create_call_queues
+from danube_raft.etcd.api.flow.cpu_turns import CpuTurns
 from danube_raft.etcd.api.flow.node_socket import NodeSocket, SocketCallbacks
 from danube_raft.etcd.api.flow.pending_request import PendingRequest, ReplyCallback, RequestQueue
 from danube_raft.etcd.api.flow.rejections import Rejections
@@ -137,6 +138,7 @@ class NodeLink:
         """Where unary calls wait before they use this link."""
         self.lanes = create_lanes()
         """Where large reads wait before they use this link."""
+        self.cpu_turns = CpuTurns()
         self._loop = asyncio.get_running_loop()
 
         self._request_ids = itertools.count(1)
@@ -490,4 +492,5 @@ class NodeLink:
         for queue in self.call_queues.values():
             queue.close()
         self._reply_queue.close()
+        self.cpu_turns.close()
         self._socket.close()
