@@ -24,19 +24,12 @@ from danube_raft.node.kv_server.clients.requests import ClientRequest, LoggedSen
 from danube_raft.node.kv_server.clients.serial_uses import SerialUses
 from danube_raft.node.kv_server.service import Replica, RequestHandler, Service, Stage
 from danube_raft.node.sender import DENIAL_SUMMARY_FORMAT, Sender
-from danube_raft.wire.client import (
-    CLIENT_ID,
-    OP,
-    SERIAL,
-    STATUS_OK,
-    ErrorResult,
-    parse_operation,
-)
+from danube_raft.wire.client import CLIENT_ID, OP, SERIAL, STATUS_OK, ErrorResult, parse_operation
 from danube_raft.wire.cluster_operations import ChangeEtcdMembersOp, ChangeMembersOp, DigestOp
 from danube_raft.wire.codec import WireArray, as_named_tuple
 from danube_raft.wire.commands import SESSION, to_command
 from danube_raft.wire.declarations import WRITE, AdminWrite, Operation
-from danube_raft.wire.key_operations import DeleteOp, DeletePrefixOp
+from danube_raft.wire.key_operations import CompactOp, DeleteOp, DeletePrefixOp
 from danube_raft.wire.lease_operations import LeaseRevokeOp
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.transactions import (
@@ -198,8 +191,8 @@ def _find_outcome(logged: LoggedSender, op: Operation[Any]) -> str:
     if logged.serial_use.executed_op is None:
         # The result comes from a snapshot.
         return UNKNOWN
-    # Chunks may have deleted keys before another write took the serial.
-    return UNKNOWN if isinstance(op, DeletePrefixOp) else DUPLICATE
+    # Its chunks or steps may have been applied before another write took the serial.
+    return UNKNOWN if isinstance(op, DeletePrefixOp | CompactOp) else DUPLICATE
 
 
 def _count_single_deletes(txn: TxnOp) -> int:
