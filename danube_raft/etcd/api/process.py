@@ -102,7 +102,11 @@ async def _run(boot: Boot, supervisor_edge: LocalEdge, selector: BoundedSelector
 
 def _summarize_connections(port: GrpcPort) -> TableUsage:
     ((owner, count),) = port.count_by_owner.most_common(1) or [(Owner(), 0)]
-    holder = f"user {owner.user}" if owner.user else owner.host and f"host {owner.host}"
+    holder = ""
+    if owner.user:
+        holder = f"user {owner.user}"
+    elif owner.host:
+        holder = f"host {owner.host}"
     return {"count": len(port.connections), "top_holder": holder, "top_count": count}
 
 

@@ -19,7 +19,7 @@ returns NoLeader in place of an authentication or permission error, so that the 
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unauthenticated
@@ -204,11 +204,6 @@ class Access(Service):
         if key_owner := self._replica.machine.users.by_key.get(key):
             return key_owner
         return MEMBER_CREDENTIAL if self._is_member(key) else None
-
-    @staticmethod
-    def find_user(request: ClientRequest) -> Hashable:
-        """Return the identity that takes turns and holds shares (`ClientRequest.user`)."""
-        return request.user
 
     def find_keys_of_same_user(self, key: str) -> Sequence[str]:
         """Return all credentials of the user who owns `key`, or none if no user owns it."""

@@ -205,7 +205,7 @@ class WatchService(Service):
             if not is_exempt:
                 raise Overloaded(f"this connection has reached the limit of {len(connection_watches)} watches")
 
-        user = self._access.find_user(request)
+        user = request.user
         prefix_count = len(prefixes) if isinstance(prefixes, tuple) else 1
         size_bytes = estimate_watch_bytes(request, prefix_count, is_from_etcd_port)
         self.memory.check(user, size_bytes, now)
@@ -292,7 +292,7 @@ class WatchService(Service):
     def drop_watch(self, key: WatchKey) -> None:
         """Close a watch, if it is open, without notifying its client."""
         if (watch := self._open_watches.pop(key, None)) is not None:
-            user = self._access.find_user(watch.request)
+            user = watch.request.user
             watch.lane.watches.remove(key)
             self.memory.release(user, watch.size_bytes)
             self._count_watch(watch, user, -1)
