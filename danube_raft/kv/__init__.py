@@ -10,6 +10,7 @@
 | leases and TTLs | `leases.py` |
 | locks, and the index of their queues | `locks.py`, `lock_index.py` |
 | deduplication of retried writes | `sessions.py`, `expired_sessions.py`, `results.py` |
+| the rule by which users share a bounded table | `fair_share.py` |
 | users, permissions and reserved keys | `users.py`, `accounts.py`, `permissions.py`, `reserved.py` |
 | writes that a full store still accepts | `quota.py` |
 | reads and watches | `reads.py`, `counts.py`; `watches.py`, `events.py` |

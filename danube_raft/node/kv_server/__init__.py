@@ -16,7 +16,7 @@ Invariants of all services (`service.py`):
 
 - **The error type defines the outcome of a write.** Rejected: it was not applied and never will be. Uncertain: it may
   have been applied, or may still be.
-- **Every queue is bounded**, in total and per user (`clients/queues.py`). A request beyond the limit fails with
+- **Every queue is bounded**, in total and per access key (`clients/queues.py`). A request beyond the limit fails with
   Overloaded, so memory use stays bounded.
 - **Event-loop iterations (`tick`) are short.** Work that exceeds the budget is deferred to the next iteration.
 """
