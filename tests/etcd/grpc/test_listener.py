@@ -18,7 +18,7 @@ async def test_burst_of_connections_is_set_up_over_several_iterations(monkeypatc
         def connection_lost(self, _error):
             closed_protocols.append(self)
 
-    def has_capacity():
+    def has_capacity(_host):
         accept_counts[-1] += 1
         return True
 
