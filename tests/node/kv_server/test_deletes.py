@@ -376,3 +376,26 @@ def test_unchunked_retry_of_chunked_delete_returns_total_key_count(cluster):
     assert [(reply[2], *reply[7:]) for reply in (*leader.pop_replies(first), *lagging_node.pop_replies(900))] == [
         (0, KEY_COUNT)
     ] * 2
+
+
+def test_chunked_delete_stays_behind_the_queued_writes_of_its_client(node):
+    put_keys(node)
+    for number in range(40):
+        node.send("put", f"/other/{number}", bytes(200_000))
+    node.send("put", "/many/last", b"")
+    request = node.send("delete_prefix", "/many/", client_id=7, serial=1)
+    node.advance(2_000)
+    assert [(reply[2], *reply[7:]) for reply in node.pop_replies(request)] == [(0, KEY_COUNT + 1)]
+    first_delete_revision = min(deletes_by_revision(node))
+    assert all(event[1] is None for event in node.machine.history.events if event[3] >= first_delete_revision)
+
+
+def test_marker_of_the_pacer_follows_an_expensive_delete(tmp_path):
+    node = AuthenticatedKv(tmp_path)
+    key = node.add_user("a", write=("*",))
+    for first in range(0, 2_000, 100):
+        node.write("txn", (), tuple(("put", f"/many/{first + number}", b"") for number in range(100)), ())
+    node.settle()
+    node.send_and_run("delete_prefix", 1, "/many/", key=key)
+    commands = [command for each in node.pop_sent(local.Propose) for command in unpack_commands(each.payload)]
+    assert [command[NAME] for command in commands] == ["delete_prefix", "expire"]

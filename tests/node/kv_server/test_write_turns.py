@@ -156,6 +156,27 @@ def test_large_renewals_do_not_wait_for_other_writes_of_their_user():
     assert set(range(100, 150)) <= set(cluster.applied_numbers[b"a"])
 
 
+def test_renewals_of_50_000_leases_pass_a_backlog_on_a_slow_cluster():
+    cluster = Cluster(commit_ms=400)
+    for _ in range(100):
+        cluster.repeat(b"a", size=150_000)
+    cluster.run(500)
+    for _ in range(50):
+        cluster.write(b"a", size=9_000, work=2_000, is_renewal=True)
+    first_seq = cluster.queues[0].last_seq
+    cluster.run(1)
+    assert len(cluster.queues[0]._in_flight[first_seq + 1].commands) == 50
+
+
+def test_burst_after_idle_time_does_not_pause():
+    cluster = Cluster()
+    cluster.now = 1_000
+    for _ in range(80):
+        cluster.write(b"a", work=10_000)
+    cluster.run(830)
+    assert len(cluster.latencies_ms[b"a"]) == 80
+
+
 @pytest.mark.parametrize("seed", series(20, long=2_000))
 def test_each_user_keeps_its_order_through_losses_and_expiries(seed):
     rng, applied_numbers = random.Random(seed), defaultdict(list)

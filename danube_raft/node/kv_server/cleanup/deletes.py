@@ -22,9 +22,11 @@ still has the correct total, because the chunks are writes of a session that the
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from dataclasses import dataclass
 from functools import partial
 from hashlib import blake2b
+from operator import attrgetter
 from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout, Uncertain
@@ -58,6 +60,9 @@ HISTORY_BACKPRESSURE_FACTOR = 2
 """Chunks are held back, so that compaction can catch up, while the history exceeds this multiple of its event limit."""
 COMPACTION_CHECK_INTERVAL_MS = 20
 """Interval between checks for that compaction."""
+
+_MARKER = build_command(ExpireOp(leases=()))
+"""A no-op. Its callback signals that the writes before it are applied, whatever their outcome."""
 
 
 class DeleteChunks:
@@ -177,7 +182,16 @@ class DeletePacer(Service):
             return
         delete = LargeDelete(request, write, key_count, chunks)
         self._pending_deletes.add(delete, request)
-        self._delete_queue.push(request.user, delete, first_cost=min(key_count, self._max_unchunked_keys))
+        if chunks is not None and self._write_service.batches.has_own_batches(request.user):
+            # The chunks would overtake the client's earlier writes. Other deletes need not wait for those.
+            self._write_service.propose_command(_MARKER, partial(self._queue, delete), user=request.user)
+            self.wake()
+        else:
+            self._queue(delete)
+
+    def _queue(self, delete: LargeDelete) -> None:
+        first_cost = min(delete.key_count, self._max_unchunked_keys)
+        self._delete_queue.push(delete.request.user, delete, first_cost=first_cost)
         self.wake()
 
     def _count_affected_keys(self, op: Operation[Any]) -> int:
@@ -250,8 +264,10 @@ class DeletePacer(Service):
             except DanubeRaftError as error:
                 self._replica.reject(delete.request, error)
 
-        # An empty expiry is a no-op. Its callback signals that the requests are applied, whatever their outcome.
-        self._propose(build_command(ExpireOp(leases=())), NO_SENDER, now)
+        # In a backlog, the marker passes the deletes, or else one user's queued writes would stop all large deletes.
+        largest_delete = max(batched_deletes, key=attrgetter("key_count"))
+        user = None if self._write_service.batches.queued else largest_delete.request.user
+        self._propose(_MARKER, NO_SENDER, now, user)
 
     def _advance_chunked_delete(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
         """Perform the next step of a chunked delete."""
@@ -318,8 +334,8 @@ class DeletePacer(Service):
         command = build_command(txn, session=chunks.owner, serial=chunks.next_serial, low_water=1)
         self._propose(command, delete.request.sender, now)
 
-    def _propose(self, command: Command, sender: bytes, now: int) -> None:
-        self._write_service.propose_command(command, self._on_applied, sender)
+    def _propose(self, command: Command, sender: bytes, now: int, user: Hashable = None) -> None:
+        self._write_service.propose_command(command, self._on_applied, sender, user)
         self._proposal_pacer.record_proposal(now)
 
     def _on_applied(self) -> None:

@@ -57,7 +57,7 @@ MIN_IDENTIFIED_WRITE_BYTES = 1 << 10
 LATENCY_MARGIN_FACTOR = 2
 """In an overload, a queued write needs this multiple of the peak latency left, or most of its timeout."""
 MAX_BATCH_WORK = 20_000
-"""Only a single command may exceed it. Renewals pass a backlog while they have less than this in flight."""
+"""Only a single command may exceed it."""
 FIRST_PROPOSED_POSITION = -(1 << 62)
 """A batch that is queued again goes before all that have never been proposed, in the order of its first seq."""
 RENEWALS_POSITION = FIRST_PROPOSED_POSITION - 1
@@ -87,8 +87,6 @@ class BatchQueue:
         """By seq, in ascending order."""
         self.window = ProposalWindow(config.batch_max_bytes)
         self.work_window = WorkWindow()
-        self._renewal_work = 0
-        """The work in flight that has passed the queue."""
         self._resumes_at = NEVER
         """When the first queued batch no longer waits for the pause of the work window."""
 
@@ -155,11 +153,12 @@ class BatchQueue:
         waiter: ClientRequest | OnApplied | ResultWaiter,
         sender: bytes = NO_SENDER,
         work: int = 0,
+        user: Hashable = None,
     ) -> None:
         """Add a command to an open batch. Raises Overloaded.
 
-        `size` is the size of its request in bytes, and `work` its estimate in `kv/work.py`. `sender` applies if the
-        waiter is no request.
+        `size` is the size of its request in bytes, and `work` its estimate in `kv/work.py`. `sender` and `user` apply
+        if the waiter is no request. With `user`, the command stays behind the earlier writes of that user.
         """
         deadline = NEVER
         if isinstance(waiter, ClientRequest):
@@ -180,7 +179,7 @@ class BatchQueue:
             work or self.queued or self._open_batches_by_user or self.waiting_bytes + size > self.window.limit_bytes
         )
         if may_wait:
-            batch = self._choose_batch(command, size, work, waiter)
+            batch = self._choose_batch(command, size, work, waiter.user if isinstance(waiter, ClientRequest) else user)
             batch.work += work
         elif batch.size and batch.size + size > self.window.max_batch_bytes:
             batch = self._close_batch()
@@ -199,16 +198,17 @@ class BatchQueue:
         self.waiting_commands += 1
         self.waiting_bytes += size
 
-    def _choose_batch(self, command: Command, size: int, work: int, waiter: object) -> Batch:
+    def _choose_batch(self, command: Command, size: int, work: int, user: Hashable) -> Batch:
         """Return the open batch for a command that may have to wait, and charge its user."""
         is_renewal = command[NAME] == _RENEWAL_OP_NAME
         if is_renewal and self.queued and self._can_renewal_pass(size, work):
             return self._open_renewals
-        if not isinstance(waiter, ClientRequest):
+        if user is None:
             return self._find_shared_batch(size, work)
 
-        # A renewal that cannot pass the queue must still not wait for the other writes of its user.
-        user = (waiter.user, _RENEWAL_OP_NAME) if is_renewal else waiter.user
+        if is_renewal:
+            # A renewal that cannot pass the queue must still not wait for the other writes of its user.
+            user = user, _RENEWAL_OP_NAME
         cost = size + BYTES_PER_WORK * work
         if self._turns.can_share(user, cost):
             batch = self._find_shared_batch(size, work)
@@ -222,7 +222,8 @@ class BatchQueue:
 
     def _can_renewal_pass(self, size: int, work: int) -> bool:
         renewals = self._open_renewals
-        if work and self._renewal_work + renewals.work >= MAX_BATCH_WORK:
+        renewal_work = self.work_window.renewal_work + renewals.work
+        if work and not self.work_window.has_space(renewal_work, self.window.disk_latency_ms):
             return False
         return renewals.size + size <= self._config.batch_max_bytes
 
@@ -232,6 +233,10 @@ class BatchQueue:
     def _is_full(self, batch: Batch, size: int, work: int) -> bool:
         has_room = batch.size + size <= self.window.max_batch_bytes and batch.work + work <= MAX_BATCH_WORK
         return batch.size > 0 and not has_room
+
+    def has_own_batches(self, user: Hashable) -> bool:
+        """Whether a command that names no user could overtake writes of this one."""
+        return not self._turns.can_share(user, 0)
 
     def is_holding(self) -> bool:
         """Whether a command is waiting for others to share its batch."""
@@ -305,7 +310,7 @@ class BatchQueue:
         if self.work_window.is_paused(batch.work, now):
             self._resumes_at = self.work_window.paused_until
             return False
-        return self.work_window.has_space(self.window.disk_latency_ms)
+        return self.work_window.has_space(self.work_window.used_work, self.window.disk_latency_ms)
 
     def _start_timers(self, batch: Batch, now: int) -> None:
         batch.arrived_at = now
@@ -331,9 +336,10 @@ class BatchQueue:
         return Propose(self.last_seq, payload, write_ids)
 
     def _add_work_in_flight(self, batch: Batch, work: int) -> None:
-        self.work_window.used_work += work
         if batch.is_renewals:
-            self._renewal_work += work
+            self.work_window.renewal_work += work
+        else:
+            self.work_window.used_work += work
 
     def _check_if_overdue(self, now: int) -> list[Propose]:
         """Return a loss check if the oldest batch in flight is overdue, or if a seq is awaited."""

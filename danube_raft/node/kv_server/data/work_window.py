@@ -29,6 +29,8 @@ MAX_WORK_IN_PAUSE: Final = 2_000
 """A light user's writes do not wait for a pause."""
 MAX_PAUSE_MS: Final = 1_000
 """Long enough for the windows of several other nodes, whose users would otherwise fill every pause."""
+MAX_SAVED_IDLE_MS: Final = 250
+"""Earlier idle time counts too, so a burst does not pause, nor does a node that alternates decoding and applying."""
 
 
 class WorkWindow:
@@ -36,6 +38,8 @@ class WorkWindow:
 
     def __init__(self) -> None:
         self.used_work = 0
+        self.renewal_work = 0
+        """Renewals that pass the queue have a window of their own, so they neither wait for writes nor stop them."""
         self.commit_latency_ms = 0
         """The time from the proposal of this node's last batch to its commit."""
         self.paused_until = 0
@@ -43,10 +47,10 @@ class WorkWindow:
         self._rested_at = 0
         """When the idle time will have made up for all entries that were applied."""
 
-    def has_space(self, disk_latency_ms: int) -> bool:
-        """Whether a batch with work may be proposed. The batch itself may overshoot."""
+    def has_space(self, used_work: int, disk_latency_ms: int) -> bool:
+        """Whether more work may follow `used_work`. The addition itself may overshoot."""
         commit_latency_ms = max(min(self.commit_latency_ms, MAX_COMMIT_LATENCY_MS), 2 * disk_latency_ms)
-        return self.used_work * self._ns_per_work < (TARGET_BACKLOG_MS + commit_latency_ms) * 1_000_000
+        return used_work * self._ns_per_work < (TARGET_BACKLOG_MS + commit_latency_ms) * 1_000_000
 
     def is_paused(self, work: int, now: int) -> bool:
         """Whether a batch must wait for `paused_until`."""
@@ -62,7 +66,7 @@ class WorkWindow:
     def record_busy_time(self, started_at: int, ended_at: int) -> None:
         """Record a period in which entries were applied, whichever node has proposed them."""
         busy_ms = ended_at - started_at
-        rested_at = max(self._rested_at, started_at) + busy_ms + busy_ms // BUSY_MS_PER_IDLE_MS
+        rested_at = max(self._rested_at, started_at - MAX_SAVED_IDLE_MS) + busy_ms + busy_ms // BUSY_MS_PER_IDLE_MS
         self._rested_at = min(rested_at, ended_at + MAX_PAUSE_MS)
 
     def start_pause(self) -> None:

@@ -9,7 +9,7 @@ applying the duplicates would have returned. If a result is missing, the batch i
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import Any
 
 from danube_raft.errors import RaftStateLost, Uncertain
@@ -167,10 +167,14 @@ class WriteService(Service):
         self.propose_command(build_command(op), on_applied)
 
     def propose_command(
-        self, command: Command, on_applied: OnApplied | ResultWaiter = lambda: None, sender: bytes = NO_SENDER
+        self,
+        command: Command,
+        on_applied: OnApplied | ResultWaiter = lambda: None,
+        sender: bytes = NO_SENDER,
+        user: Hashable = None,
     ) -> None:
-        """Like `propose`, for a complete command of any session and sender."""
-        self.batches.add(command, len(codec.pack(command)), on_applied, sender)
+        """Like `propose`, for a complete command of any session and sender. It follows the writes of `user`."""
+        self.batches.add(command, len(codec.pack(command)), on_applied, sender, user=user)
         self.wake()
 
     def tick(self, now: int) -> None:
