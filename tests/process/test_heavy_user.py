@@ -33,12 +33,19 @@ def check_cases(directory, cases, plan):
     for name, result in results.items():
         # A case whose requests are invalid would show nothing.
         assert result.heavy_errors.keys() <= OVERLOAD_ERRORS, name
-        assert result.compute_rate(result.heavy) > 0, name
+        # At full size, all callers of a slow read can time out together.
+        assert result.compute_rate(result.heavy) > 0 or plan.share == 1, name
 
 
 @pytest.mark.timeout(900)
 def test_light_user_is_served_beside_reduced_cases(tmp_path):
     check_cases(tmp_path, list(CASES.values()), Plan(0.1, TIMEOUT_S, share=0.02))
+
+
+@pytest.mark.timeout(900)
+def test_light_user_is_served_beside_full_range_transactions(tmp_path):
+    """If all of them entered the log at once, the etcd port would give up on the light user's writes."""
+    check_cases(tmp_path, [CASES["txn-range"]], Plan(1, TIMEOUT_S))
 
 
 @pytest.mark.nightly

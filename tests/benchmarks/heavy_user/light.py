@@ -7,7 +7,7 @@ import asyncio
 import itertools
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -69,7 +69,7 @@ class LightClient(abc.ABC):
         self._report = report
         self._key = f"/b/{next(_key_numbers)}"
         self._lease: int | None = None
-        self._is_watching = False
+        self._watch: Call | None = None
         self._event_revisions: asyncio.Queue[int] = asyncio.Queue()
 
     def _measure(self, action: str, request: Awaitable[Any]) -> Awaitable[Any]:
@@ -77,22 +77,24 @@ class LightClient(abc.ABC):
 
     async def open(self) -> None:
         """Grant the lease, and start the watch."""
-        self._lease = await self._measure("grant", self._grant())
-        watch = self._connection.send(self._build_watch(), self._on_watch_response)
-        self._is_watching = bool(await self._measure("watch", self._await_watch(watch)))
+        self._lease, self._watch = await asyncio.gather(
+            self._measure("grant", self._grant()), self._measure("watch", self._open_watch())
+        )
 
-    async def _await_watch(self, watch: Call) -> bool:
+    async def _open_watch(self) -> Call:
+        watch = self._connection.send(self._build_watch(), self._on_watch_response)
         await self._connection.await_success(watch)
-        return True
+        return watch
 
     async def run(self, stop: asyncio.Event) -> None:
         """Send requests until `stop` is set, and each kind once more afterwards. Then close the connection."""
 
         async def repeat(action: Callable[[], Awaitable[None]], interval_s: float) -> None:
             while not stop.is_set():
+                due_at = time.monotonic() + interval_s
                 await action()
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(stop.wait(), interval_s)
+                    await asyncio.wait_for(stop.wait(), due_at - time.monotonic())
             await action()
 
         await asyncio.gather(
@@ -102,16 +104,18 @@ class LightClient(abc.ABC):
 
     async def _write(self) -> None:
         revision = await self._measure("put", self._put())
-        if revision and self._is_watching:
-            await self._measure("event", self._await_event(revision))
+        if revision and self._watch:
+            await self._measure("event", self._await_event(self._watch, revision))
 
-    async def _await_event(self, revision: int) -> None:
+    async def _await_event(self, watch: Call, revision: int) -> None:
         try:
             async with asyncio.timeout(self._connection.timeout_s):
                 while await self._event_revisions.get() < revision:
                     pass
         except TimeoutError:
-            raise RequestError(NO_RESPONSE) from None
+            if watch.error:
+                self._watch = None
+            raise RequestError(watch.error or NO_RESPONSE) from None
 
     async def _read(self) -> None:
         await self._measure("get", self._connection.fetch(self._build_get(is_linearizable=False)))
@@ -209,17 +213,22 @@ class LightUser:
 
     async def start(self) -> None:
         """Start a client on each port of each node."""
-        clients = await self._open_clients("")
+        clients = self._create_clients("")
+        await asyncio.gather(*(client.open() for client in clients))
         self._tasks = [asyncio.create_task(client.run(self._stop)) for client in clients]
 
     async def visit(self) -> None:
         """Send each request once from new clients, which need a connection, a login, a session and a watch."""
         stop = asyncio.Event()
         stop.set()
-        clients = await self._open_clients("new client, ")
-        if self._credentials.token:
-            await asyncio.gather(*(client.log_in() for client in clients if isinstance(client, EtcdClient)))
-        await asyncio.gather(*(client.run(stop) for client in clients))
+
+        async def run_once(client: LightClient) -> None:
+            if self._credentials.token and isinstance(client, EtcdClient):
+                await client.log_in()
+            await client.open()
+            await client.run(stop)
+
+        await asyncio.gather(*map(run_once, self._create_clients("new client, ")))
 
     async def stop(self) -> LightReport:
         """Stop the clients."""
@@ -227,12 +236,11 @@ class LightUser:
         await asyncio.gather(*self._tasks)
         return self.report
 
-    async def _open_clients(self, label: str) -> Sequence[LightClient]:
+    def _create_clients(self, label: str) -> list[LightClient]:
         clients: list[LightClient] = []
         for node, address in self._nodes.items():
             options = address, self._credentials, self._timeout_s
             clients.append(EtcdClient(GrpcConnection(*options), f"{label}{ETCD_PORT}, {node}", self.report))
             if address.native:
                 clients.append(NativeClient(NativeConnection(*options), f"{label}{NATIVE}, {node}", self.report))
-        await asyncio.gather(*(client.open() for client in clients))
         return clients

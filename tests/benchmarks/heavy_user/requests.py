@@ -78,6 +78,8 @@ class Call:
         self.id = 0
         self.outcome: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         """OK or the name of an error, once the caller may continue."""
+        self.error = ""
+        """The error that has ended the call. A stream can fail after its `outcome`."""
         self._outcomes = outcomes
         self._response_count = 0
 
@@ -91,6 +93,7 @@ class Call:
     def finish(self, outcome: str) -> None:
         """Record the end of the call."""
         if outcome != OK:
+            self.error = outcome
             self._outcomes[outcome] += 1
         if not self.outcome.done():
             self.outcome.set_result(outcome)
