@@ -108,7 +108,8 @@ class _Link:
                     self.dealers[connection].connect_to(self.ip_address)
 
     def _replace_dealer(self, connection: int) -> None:
-        # libzmq 4.3.5 aborts if a connection with a half-sent multipart message breaks after `disconnect`.
+        # libzmq 4.3.5 aborts if a connection with a half-sent multipart message breaks after `disconnect`. After
+        # `close`, it does so only until its threads have ended the connection.
         old_dealer = self.dealers[connection]
         self.dealers[connection] = self._create_dealer()
         old_dealer.close()

@@ -5,6 +5,7 @@ import socket
 from collections import Counter
 from contextlib import ExitStack, closing
 
+import psutil
 import pytest
 import zmq
 
@@ -61,6 +62,12 @@ def open_router(stack, context, address):
     router.linger, router.rcvhwm, router.rcvtimeo = 0, 1, int(WAIT_S * 1000)
     router.bind(f"tcp://{address}")
     return router
+
+
+def list_local_ends(address):
+    """The local addresses of this process's connections to an address."""
+    connections = psutil.Process().net_connections("tcp4")
+    return {each.laddr for each in connections if each.raddr and f"{each.raddr.ip}:{each.raddr.port}" == address}
 
 
 def batch(payload):
@@ -149,8 +156,12 @@ def test_link_survives_a_new_ip_address_during_a_large_message(stack, context, a
     assert old_router.poll(WAIT_S * 1000)
     link = links._links[HEADER.receiver]
     old_socket = link.dealers[peer.BULK].socket
+    old_ends = list_local_ends(address)
+    assert old_ends
     link.connect_to(new_address)
     assert old_socket.closed, "after a mere `disconnect`, libzmq may abort when the old connection breaks"
     send(links, batch(b"next"))
+    # libzmq closes the socket in another thread. Until then, a broken connection can still abort the process.
+    until(lambda: not old_ends & list_local_ends(address), "the end of the old connections")
     old_router.close()
     assert peer.unpack(new_router.recv_multipart()[-1]) == (HEADER, batch(b"next"))
