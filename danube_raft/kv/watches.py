@@ -19,7 +19,7 @@ Events are never skipped silently.
   `MAX_LARGE_EVENT_BYTES_IN_FLIGHT` are sent until watches return their credit, or until `expire_large_events`.
 - One call of `collect` sends a bounded number of bytes and scans a bounded number of past events. Watches that exceed
   the budget become unsynced, and the next call continues with them. It also visits a bounded number of groups, so the
-  synced watches may lag. If they lag far when the history is compacted, they fail with Compacted.
+  synced watches may lag. If they lag far when the history is compacted, those whose keys it affects fail.
 - Watches are local to a node and are not replicated. Nothing here modifies the history.
 """
 
@@ -359,8 +359,31 @@ class Watches:
         if revision > self._last_fanned_out_revision:
             start = history.event_position(self._last_fanned_out_revision + 1) + self._distributed_event_offset
             self._distribute_events(dropped_count - start, MAX_MATCHES_BEFORE_COMPACTION)
+            if self._last_fanned_out_revision < revision:
+                self._skip_events(revision)
         self.index.drop_oldest(dropped_count)
         self._stalled_until_revision = 0
+
+    def _skip_events(self, revision: int) -> None:
+        """Move the frontier to `revision`. The groups that match a skipped event get a cursor before it instead."""
+        history = self._history
+        start = history.event_position(self._last_fanned_out_revision + 1) + self._distributed_event_offset
+        matched_groups = []
+        for event_count, event in enumerate(history.events[start : history.event_position(revision + 1)], 1):
+            if not event_count % PROGRESS_INTERVAL_KEYS:
+                history.report_progress()
+            for group in dict.fromkeys(self._groups_by_prefix.find(event[KEY])):
+                # Without it in the table, each group is visited only once.
+                self._groups_by_prefix.remove(group, group.selection.prefixes)
+                matched_groups.append(group)
+                pending_events = group.pending_events
+                first_revision = event_revision(pending_events[0]) if pending_events else event[MOD_REVISION]
+                self._move_to_cursor(list(group.synced_watches), (first_revision, 0))
+
+        for group in matched_groups:
+            self._groups_by_prefix.add(group, group.selection.prefixes)
+        self._last_fanned_out_revision = revision
+        self._distributed_event_offset = 0
 
     def _is_fanout_complete(self) -> bool:
         """Whether the synced watches have been sent all events. Otherwise no watch may join them."""

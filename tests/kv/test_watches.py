@@ -590,3 +590,61 @@ def test_collect_stops_matching_events_against_many_groups(store, monkeypatch):
     assert [keys for _, keys, _, _ in _frames(store)] == [["/k0", "/k1"]] * 6
     assert [keys for _, keys, _, _ in _frames(store)] == [["/k0", "/k1"]] * 4
     assert [keys for _, keys, _, _ in _frames(store)] == [["/k2"]] * 6
+
+
+def test_backlog_at_a_compaction_fails_only_the_watches_of_its_keys(store, monkeypatch):
+    monkeypatch.setattr(kv_watches, "MAX_MATCHES_BEFORE_COMPACTION", 3)
+    store.watch("busy", "/busy")
+    store.watch("quiet", "/quiet")
+    for key in "/quiet", *["/busy"] * 10:
+        store.execute("put", key, b"")
+    store.machine.history.compact(store.machine.revision)
+    store.execute("put", "/quiet", b"")
+    assert {key: _summarize(events) for key, events in store.events().items()} == {
+        "busy": ["compacted"],
+        "quiet": [(0, "/quiet", 2), (0, "/quiet", 13)],
+    }
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_compactions_of_a_backlog_leave_no_gap_and_no_early_progress(store, monkeypatch, seed):
+    random = Random(seed)
+    monkeypatch.setattr(kv_watches, "MAX_GROUPS_PER_COLLECT", random.randint(1, 3))
+    for name in "MAX_MATCHES_PER_FANOUT", "MAX_MATCHES_BEFORE_COMPACTION":
+        monkeypatch.setattr(kv_watches, name, random.randint(1, 10))
+    history = store.machine.history
+    prefixes = {}
+    unsent = {}
+
+    def collect():
+        output = store.watches.collect(random.choice((100, 10_000)), random.choice((500, 100_000)))
+        for keys, frame in output.frames:
+            _, events, _, _ = codec.unpack_stream(frame)
+            for key in keys:
+                assert [(event[1][3], event[1][0]) for event in events] == unsent[key][: len(events)]
+                del unsent[key][: len(events)]
+        for key in output.compacted:
+            del unsent[key]
+        return output.has_more
+
+    for step in range(200):
+        choice = random.random()
+        revision = history.revision
+        if choice < 0.15:
+            prefixes[step] = (f"/k{random.randrange(4)}", f"/other{step % 3}")
+            store.watches.add(step, prefixes[step], credit=CREDIT)
+            unsent[step] = []
+        elif choice < 0.6:
+            store.execute("put", f"/k{random.randrange(4)}/{random.randrange(3)}", b"")
+        elif choice < 0.65:
+            store.execute("delete_prefix", "/k")
+        elif choice < 0.75:
+            history.compact(random.randint(history.compaction_revision, revision))
+        else:
+            collect()
+        new_events = history.events[history.event_position(revision + 1) :]
+        for key, events in unsent.items():
+            events.extend((event[3], event[0]) for event in new_events if event[0].startswith(prefixes[key]))
+            assert not events or store.watches.progress_revision(key) < events[0][0]
+    assert not all(collect() for _ in range(1_000))
+    assert not any(unsent.values())

@@ -25,6 +25,7 @@ from tests.support.stepped.stepped_kv import NO_AUTOMATIC_SNAPSHOTS, SteppedKv, 
 LIMIT_BYTES = 16 * MIB
 """The store's reserve is 2 MiB."""
 ETCD_PROCESS = INTERNAL_IDENTITY_PREFIX + b"etcd"
+RELAYED = (ETCD_PROCESS, pack_caller(Credentials(has_open_access=True).pack(), b"host"), b"")
 
 
 class Memory:
@@ -193,7 +194,8 @@ def test_light_watch_gets_its_event_before_a_backlog_of_large_frames(node):
 
 def test_removed_user_gets_no_event_while_its_watches_are_closed_in_steps(node, monkeypatch):
     monkeypatch.setattr(watches, "MAX_VISITS_PER_ITERATION", 150)
-    open_watches(node, 1_000, "/a/", **node.heavy)
+    open_watches(node, 700, "/a/idle", **node.heavy)
+    open_watches(node, 300, "/a/", first_id=701, **node.heavy)
     index = node.machine.applied_index
     node.machine.apply(batch(index + 1, payload("user_remove", "a")))
     node.machine.apply(put(index + 2, "/a/k"))
@@ -203,6 +205,17 @@ def test_removed_user_gets_no_event_while_its_watches_are_closed_in_steps(node, 
     node.tick()
     assert [reply[REPLY_STATUS] for _, reply in take_replies(node)] == [Unauthenticated.code] * 1_000
     assert (node.kv.watches.count, node.kv.watches.memory.total_bytes) == (0, 0)
+
+
+def test_events_do_not_wait_for_a_series_of_changes_to_users(node, monkeypatch):
+    monkeypatch.setattr(watches, "MAX_VISITS_PER_ITERATION", 150)
+    open_watches(node, 1_000, "/a/", **node.heavy)
+    for _ in range(3):
+        node.machine.users.replace("other", None)
+        node.machine.apply(put(node.machine.applied_index + 1, "/a/k"))
+        node.kv.watches.wake()
+        run_one_iteration(node)
+        assert sum(is_event(reply) for _, reply in take_replies(node)) == 1_000
 
 
 def test_sweep_of_progress_marks_takes_several_iterations(node, monkeypatch):
@@ -220,9 +233,8 @@ def test_sweep_of_progress_marks_takes_several_iterations(node, monkeypatch):
 def test_events_of_many_watches_wait_for_the_etcd_process(open_node, monkeypatch, returns_marker):
     node = open_node
     monkeypatch.setattr(watch_lanes, "WINDOW_BYTES", 20_000)
-    envelope = (ETCD_PROCESS, pack_caller(Credentials(has_open_access=True).pack(), b"host"), b"")
-    open_watches(node, 256, "/k", envelope=envelope, client_id=1, serial=1)
-    open_watches(node, 1, "/k", first_id=999, envelope=envelope, client_id=2, serial=1)
+    open_watches(node, 256, "/k", envelope=RELAYED, client_id=1, serial=1)
+    open_watches(node, 1, "/k", first_id=999, envelope=RELAYED, client_id=2, serial=1)
 
     def take_receivers():
         replies = [reply for _, reply in take_replies(node)]
@@ -241,3 +253,36 @@ def test_events_of_many_watches_wait_for_the_etcd_process(open_node, monkeypatch
     else:
         node.advance(watch_lanes.WINDOW_TIMEOUT_MS + 100)
     assert take_receivers() == set(range(129, 257))
+
+
+def test_positions_of_paused_watches_follow_their_events(open_node, monkeypatch):
+    node = open_node
+    monkeypatch.setattr(watch_lanes, "WINDOW_BYTES", 20_000)
+    open_watches(node, 256, "/k", envelope=RELAYED, client_id=1, serial=1)
+    node.commit(put(1, "/k"))
+    (marker,) = [reply[REPLY_RESULT] for _, reply in take_replies(node) if reply[REPLY_REQUEST_ID] == WINDOW_MARKER_ID]
+    node.commit(put(2, "/k"))
+    take_replies(node)
+
+    node.send_and_run("watch_positions", 1_000, (1,), envelope=RELAYED)
+    node.send_and_run("watch_positions", 1_001, (1, 256), envelope=RELAYED)
+    assert [reply[REPLY_REQUEST_ID] for _, reply in take_replies(node)] == [1_000]
+    node.send_and_run("watch_credit", 1_002, WINDOW_MARKER_ID, marker, envelope=(ETCD_PROCESS,))
+    *events, reply = [reply for _, reply in take_replies(node) if reply[REPLY_REQUEST_ID] != WINDOW_MARKER_ID]
+    assert sum(map(is_event, events)) == 128
+    assert (reply[REPLY_REQUEST_ID], reply[REPLY_RESULT]) == (1_001, (node.machine.revision,) * 2)
+
+
+def test_large_values_reach_many_watches_before_a_compaction_can_follow(open_node):
+    open_watches(open_node, 1_000, "/k", envelope=RELAYED, client_id=1, serial=1)
+    open_node.commit(put(1, "/k", bytes(30_000)))
+    assert sum(is_event(reply) for _, reply in take_replies(open_node)) == 1_000
+
+
+def test_positions_wait_for_a_backlog_of_several_iterations(open_node):
+    node = open_node
+    open_watches(node, 1_000, "/k", envelope=RELAYED, client_id=1, serial=1)
+    node.machine.apply(put(1, "/k", bytes(30_000)))
+    node.send_and_run("watch_positions", 2_000, (1_000,), envelope=RELAYED)
+    positions = [reply[REPLY_RESULT] for _, reply in take_replies(node) if reply[REPLY_REQUEST_ID] == 2_000]
+    assert positions == [(node.machine.revision,)]

@@ -28,6 +28,8 @@ MIN_WATCHES_FOR_LANES: Final = 128
 """A few watches cannot delay each other much, and cost least if they share their frames."""
 WINDOW_BYTES = 4 * MIB
 """A small frame counts as `MIN_FRAME_COST_BYTES`."""
+LARGE_FRAME_DIVISOR: Final = 16
+"""A large frame counts as its size divided by this, because the etcd process spends its time mostly per frame."""
 MARKERS_PER_WINDOW: Final = 4
 WINDOW_TIMEOUT_MS: Final = 2_000
 """A lane resumes after this time, because a restart of the etcd process loses the markers."""
@@ -42,13 +44,20 @@ class Lane:
         self.has_window = has_window
         self.count = 0
         self.unchecked_keys: list[Hashable] = []
-        """Watches whose permissions may have changed. The lane sends no event until all of them are checked."""
+        """Watches whose permissions may have changed. While there are any, every receiver of a frame is checked."""
         self.unswept_keys: list[Hashable] = []
         """Watches that the current sweep of progress marks has not visited."""
+        self.has_backlog = False
+        """Whether the lane had more to send when it was last served."""
         self.paused_until = 0
         self._unmarked_bytes = 0
         self._bytes_before_markers: deque[int] = deque()
         """For each marker in flight: the bytes that were sent since the previous marker."""
+
+    @property
+    def is_held_back(self) -> bool:
+        """Whether the window may be the reason why watches lag."""
+        return self.has_window and (self.has_backlog or self.paused_until > 0)
 
     def record_sent(self, size: int, now: int) -> bool:
         """Count bytes against the window. Returns whether the caller must send a marker."""

@@ -39,7 +39,7 @@ from danube_raft.node.handler import INTERNAL_IDENTITY_PREFIX, Envelope
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.clients.usage import RequestOrigin
-from danube_raft.node.kv_server.data.watch_lanes import WINDOW_BYTES, Lane, Lanes
+from danube_raft.node.kv_server.data.watch_lanes import LARGE_FRAME_DIVISOR, WINDOW_TIMEOUT_MS, Lane, Lanes
 from danube_raft.node.kv_server.data.watch_memory import WatchMemory, estimate_watch_bytes
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.system.host import UNIX_PEER, Host
@@ -135,6 +135,8 @@ class WatchService(Service):
         """Relayed watches that have not caught up with the revision at which they were opened, with that revision."""
         self._watch_position_requests: list[ClientRequest] = []
         """Requests of this iteration. They are served after its frames, when most watches have caught up."""
+        self._held_position_requests: list[ClientRequest] = []
+        """Requests that wait for a lane with a window to send its backlog."""
         self._watches_notified_of_overflow: list[WatchKey] = []
         self._notify_overflow_at = NEVER
         self._opened_watch_count = 0
@@ -246,6 +248,7 @@ class WatchService(Service):
         self._lanes.count_watch(lane, user, change)
         if not (was_used and lane.count):
             self._used_lanes = [each for each in self._lanes.all if each.count]
+            self._retry_position_requests()
 
     def add_flow_control_credit(self, request: ClientRequest, now: int) -> None:
         op = request.parse(WatchCreditOp)
@@ -256,6 +259,7 @@ class WatchService(Service):
             watch.lane.watches.add_credit(key, op.credit_bytes, self._config.watch_credit_max_bytes)
         elif op.watch == WINDOW_MARKER_ID and request.envelope == (self._etcd_process_identity,):
             self._lanes.all[op.credit_bytes % len(self._lanes.all)].record_returned_marker()
+            self._retry_position_requests()
         else:
             return
         self._has_unsent_events = True
@@ -278,16 +282,29 @@ class WatchService(Service):
         self._watch_position_requests.append(request)
         self.wake()
 
-    def _respond_with_watch_revisions(self) -> None:
+    def _respond_with_watch_revisions(self, now: int) -> None:
         requests = self._watch_position_requests
         self._watch_position_requests = []
         for request in requests:
-            keys = [(request.envelope, watch_id) for watch_id in request.parse(WatchPositionsOp).watches]
-            progress_revisions = [
-                None if watch is None else watch.lane.watches.progress_revision(key)
-                for key, watch in zip(keys, map(self._open_watches.get, keys), strict=True)
-            ]
-            self._replica.respond(request, WatchPositionsResult(progress_revisions))
+            self._respond_or_hold(request, now)
+
+    def _retry_position_requests(self) -> None:
+        self._watch_position_requests += self._held_position_requests
+        self._held_position_requests = []
+
+    def _respond_or_hold(self, request: ClientRequest, now: int) -> None:
+        """The etcd port ignores a progress request while a watch lags, so wait for what a window has held back."""
+        may_wait = now < request.arrived_at + WINDOW_TIMEOUT_MS
+        progress_revisions = []
+        for watch_id in request.parse(WatchPositionsOp).watches:
+            key = (request.envelope, watch_id)
+            watch = self._open_watches.get(key)
+            revision = None if watch is None else watch.lane.watches.progress_revision(key)
+            if may_wait and watch is not None and watch.lane.is_held_back and revision != self._revision:
+                self._held_position_requests.append(request)
+                return
+            progress_revisions.append(revision)
+        self._replica.respond(request, WatchPositionsResult(progress_revisions))
 
     def drop_watch(self, key: WatchKey) -> None:
         """Close a watch, if it is open, without notifying its client."""
@@ -346,7 +363,7 @@ class WatchService(Service):
     def tick(self, now: int) -> None:
         """Send new events as credit allows, and send progress marks."""
         resume_at = self._deliver_events(now)
-        self._respond_with_watch_revisions()
+        self._respond_with_watch_revisions(now)
 
         if not self._open_watches:
             # Timers of closed watches must not wake the process.
@@ -396,9 +413,9 @@ class WatchService(Service):
                 lane.reset_window()
 
             sent_bytes = self._check_permissions(lane) if lane.unchecked_keys else 0
-            if not lane.unchecked_keys and (may_have_events or has_timed_out):
+            if may_have_events or has_timed_out:
                 sent_bytes += self._send_frames(lane, now)
-            if not lane.unchecked_keys and lane.unswept_keys:
+            if lane.unswept_keys:
                 sent_bytes += self._send_progress_and_close_idle(lane, now)
 
             if lane.has_window and lane.record_sent(sent_bytes, now):
@@ -416,15 +433,21 @@ class WatchService(Service):
 
     def _check_permissions(self, lane: Lane) -> int:
         """After a change to users, close the watches that are no longer permitted. Returns the cost of the errors."""
-        sent_bytes = 0
-        for key, watch in self._take_watches(lane.unchecked_keys):
-            try:
-                self._replica.authorize(watch.request)
-            except DanubeRaftError as error:
-                self._replica.reject(watch.request, error)
-                self.drop_watch(key)
-                sent_bytes += MIN_FRAME_COST_BYTES
-        return sent_bytes
+        closed_count = sum(not self._keep_if_permitted(key) for key, _ in self._take_watches(lane.unchecked_keys))
+        return closed_count * MIN_FRAME_COST_BYTES
+
+    def _keep_if_permitted(self, key: WatchKey) -> bool:
+        """Close a watch that is no longer permitted. Returns whether it is open."""
+        watch = self._open_watches.get(key)
+        if watch is None:
+            return False
+        try:
+            self._replica.authorize(watch.request)
+        except DanubeRaftError as error:
+            self._replica.reject(watch.request, error)
+            self.drop_watch(key)
+            return False
+        return True
 
     def _send_frames(self, lane: Lane, now: int) -> int:
         """Send the events of a lane. Returns what they count in its window."""
@@ -432,17 +455,17 @@ class WatchService(Service):
         watches = lane.watches
         # The other half is for requests; see `reads.py`.
         max_bytes = config.turn_reply_max_bytes // 2
-        if lane.has_window:
-            max_bytes = min(max_bytes, WINDOW_BYTES // 2)
         collected_frames = watches.collect(config.watch_frame_max_bytes, max_bytes, config.turn_work_max // 2)
 
         revision = self._revision
         sent_bytes = 0
+        are_all_checked = not lane.unchecked_keys
         for keys, frame in collected_frames.frames:
             if lane.has_window:
-                sent_bytes += len(keys) * max(len(frame), MIN_FRAME_COST_BYTES)
-            for key in keys:
-                self._replies.add_frame(*_as_watch_key(key), revision, frame)
+                sent_bytes += len(keys) * max(len(frame) // LARGE_FRAME_DIVISOR, MIN_FRAME_COST_BYTES)
+            for watch_key in map(_as_watch_key, keys):
+                if are_all_checked or self._keep_if_permitted(watch_key):
+                    self._replies.add_frame(*watch_key, revision, frame)
         for key in collected_frames.compacted:
             self._replies.add_error(*_as_watch_key(key), revision, compacted_error(self._replica.machine.history))
             self.drop_watch(_as_watch_key(key))
@@ -455,8 +478,11 @@ class WatchService(Service):
                 self._send_progress_notification(watch_key, self._open_watches[watch_key])
                 sent_bytes += MIN_FRAME_COST_BYTES
 
-        if collected_frames.has_more:
+        lane.has_backlog = collected_frames.has_more
+        if lane.has_backlog:
             self._has_unsent_events = True
+        elif self._held_position_requests and lane.has_window:
+            self._retry_position_requests()
         if watches.large_event_bytes_in_flight:
             self._expire_large_events_at = min(self._expire_large_events_at, now + LARGE_EVENT_TIMEOUT_MS)
         return sent_bytes
