@@ -13,6 +13,7 @@ from danube_raft.node.kv_server.clients.requests import ClientRequest, SlowReque
 from danube_raft.node.kv_server.data.batch_queue import BatchQueue
 from danube_raft.wire.client import VERSION
 from tests.support.kv.payloads import command
+from tests.support.stepped.stepped_kv import SteppedKv
 from tests.support.suite.seeds import series
 
 CONFIG = Config()
@@ -175,6 +176,13 @@ def test_burst_after_idle_time_does_not_pause():
         cluster.write(b"a", work=10_000)
     cluster.run(830)
     assert len(cluster.latencies_ms[b"a"]) == 80
+
+
+def test_replay_at_the_start_causes_no_pause(tmp_path):
+    writes = SteppedKv(tmp_path).kv.writes
+    writes.record_latencies(committed_at=0, started_at=0, ended_at=20_000)
+    writes.batches.work_window.start_pause()
+    assert not writes.batches.work_window.is_paused(50_000, now=20_000)
 
 
 @pytest.mark.parametrize("seed", series(20, long=2_000))

@@ -248,7 +248,7 @@ class WriteService(Service):
     def record_latencies(self, committed_at: int, started_at: int, ended_at: int) -> None:
         """Record the times of a message whose entries have all been applied."""
         self._apply_ended_at = ended_at
-        if ended_at > started_at:
+        if ended_at > started_at and self._replica.caught_up:
             self.batches.work_window.record_busy_time(started_at, ended_at)
         if self._completed_batches:
             self.batches.record_latencies(self._completed_batches, committed_at, ended_at)
