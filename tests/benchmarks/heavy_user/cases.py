@@ -141,8 +141,15 @@ def _fill_natively(context: Context, lease: int = 0) -> list[Request]:
     return [native(*_build_native_puts(keys, lease)) for keys in _name_batch_keys(context)]
 
 
-def _range_step(prefix: str, *, limit: int | None = None, order: str = "key") -> tuple[Any, ...]:
-    return "range", prefix, limit, False, None, None, None, order
+def _nest_native_gets(*widths: int) -> list[Any]:
+    step = ("txn", (), _nest_native_gets(*widths[1:])) if widths[1:] else ("get", "/a/")
+    return [step] * widths[0]
+
+
+def _range_step(
+    prefix: str, *, limit: int | None = None, keys_only: bool = False, order: str = "key"
+) -> tuple[Any, ...]:
+    return "range", prefix, limit, keys_only, None, None, None, order
 
 
 def _open_watch(operation: str, *arguments: object, **options: Any) -> Request:
@@ -247,6 +254,15 @@ NATIVE_CASES = (
     ),
     Case("pages", lambda _: [native("range", KEYS), native("get_children", KEYS), native("get_bulk", KEYS)]),
     Case("read-txn-range", lambda _: [native("read_txn", (), [_range_step(KEYS, order="value")] * 2)]),
+    Case(
+        "read-txn-sort",
+        lambda c: [native("read_txn", (), [_range_step(VALUES, keys_only=True, order="value")] * c.scale(MAX_TXN_OPS))],
+    ),
+    Case(
+        "read-txn-steps",
+        lambda c: [native("read_txn", (), _nest_native_gets(10, c.scale(MAX_TXN_OPS), MAX_TXN_OPS))],
+        caller_count=10,
+    ),
     Case("read-txn-values", lambda _: [native("read_txn", (), [_range_step(VALUES)])]),
     Case(
         "past-pages",
@@ -350,6 +366,11 @@ def _build_etcd_puts(keys: str | list[Any], lease: int = 0) -> dict[str, Any]:
     if isinstance(keys, str):
         return {"request_put": {"key": keys.encode(), "lease": lease}}
     return {"request_txn": {"success": [_build_etcd_puts(branch, lease) for branch in keys]}}
+
+
+def _nest_etcd_gets(*widths: int) -> list[dict[str, Any]]:
+    step = {"request_txn": {"success": _nest_etcd_gets(*widths[1:])}} if widths[1:] else {"request_range": HOT}
+    return [step] * widths[0]
 
 
 def put_keys(keys: list[Any], lease: int = 0) -> Request:
@@ -463,6 +484,9 @@ ETCD_CASES = (
     ),
     Case("etcd-range-streams", lambda _: [grpc("KV/RangeStream", **prefix_bounds("/a/"))]),
     Case("etcd-read-txns", lambda c: [grpc("KV/Txn", success=[{"request_range": ALL_KEYS}] * c.scale(MAX_TXN_OPS))]),
+    Case(
+        "etcd-read-txn-steps", lambda c: [grpc("KV/Txn", success=_nest_etcd_gets(c.scale(36), 36, 36))], caller_count=10
+    ),
     # Watches
     Case(
         "etcd-history-watches",
