@@ -169,7 +169,7 @@ class Committed(NamedTuple):
     `disk_latency_ms` is the duration of the last log write on this node, or on a slower one that the quorum needs.
     `foreign_lag_ms` is how late the writes of other nodes make this follower's log (`node/consensus/follower_lag.py`).
     `round_trip_ms` is the time to the farthest voter and back, without a backlog.
-    `fair_bytes_per_s` is one member's share of what the cluster commits (`node/consensus/fair_share.py`).
+    `fair_bytes_per_s` is one member's share of what the cluster commits (`node/consensus/member_share.py`).
     """
 
     entries: tuple[Entry, ...]

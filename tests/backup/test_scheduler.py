@@ -111,5 +111,5 @@ def test_existing_lease_delays_only_for_a_possible_backup(monkeypatch, lease_ttl
     scheduler._closing.wait = lambda delay_s: setattr(clock, "now", clock.now + delay_s)
     while not waits_s and clock.now < started_at + 1_000:
         scheduler._closing.wait(scheduler._back_up_if_due())
-    assert waits_s == ([] if expected_wait_s is None else [pytest.approx(expected_wait_s + 5, abs=5)])
+    assert waits_s == ([] if expected_wait_s is None else [pytest.approx(expected_wait_s + 11, abs=6)])
     assert not view.backup["backup_running"]

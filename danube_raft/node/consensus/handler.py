@@ -36,7 +36,6 @@ from danube_raft.node.consensus.collaborator import (
     NonMemberHandler,
     RaftObserver,
 )
-from danube_raft.node.consensus.fair_share import FairShare
 from danube_raft.node.consensus.faults.disk_space import DiskSpace
 from danube_raft.node.consensus.faults.disk_stall import DiskStall
 from danube_raft.node.consensus.faults.lost_files import LostFiles
@@ -48,6 +47,7 @@ from danube_raft.node.consensus.history.history_check import HistoryCheck, Histo
 from danube_raft.node.consensus.history.log_hashes import LogHashes
 from danube_raft.node.consensus.leadership.leader_changes import LeaderChanges
 from danube_raft.node.consensus.leadership.succession import Succession
+from danube_raft.node.consensus.member_share import MemberShare
 from danube_raft.node.consensus.membership.discovery import Discovery
 from danube_raft.node.consensus.membership.member_changes import MemberChanges
 from danube_raft.node.consensus.membership.member_requests import MemberRequests
@@ -133,7 +133,7 @@ class Consensus(Handler):
         self._deferrable_message_count = 0
         """Number of messages in `kv_outbox` that may wait until `_kv_outbox_flush_deadline`."""
         self._kv_outbox_flush_deadline = NEVER
-        self._fair_share = FairShare()
+        self._member_share = MemberShare()
         self._housekeeping_deadline = NEVER
         """When housekeeping must run even if no message arrives."""
         self._committed_entry_count = 0
@@ -447,7 +447,7 @@ class Consensus(Handler):
         lag = self._forwarding.lag
         if lag.is_lagging:
             lag.record_late_entries(entries, now)
-        share = self._fair_share
+        share = self._member_share
         if now >= share.next_sample_at:
             share.sample(self._snapshot_coordinator.count_committed_bytes(), len(core.configuration.members), now)
         round_trip_ms = self._pinger.round_trip_ms

@@ -57,6 +57,7 @@ MAX_CHECK_INTERVAL_S = 300.0
 """The longest time between listings of `backup_dir`. A node also lists it whenever a backup becomes due."""
 LEASE_RETRY_DELAY_S = 5.0
 """The delay before checking again while another node takes a backup, unless backups are due more often."""
+MIN_UNUSED_LEASE_COUNT = 2
 RETRY_DELAY_S = 60.0
 """The delay before retrying a failed backup, unless backups are due more often."""
 POLL_INTERVAL_S = 0.2
@@ -92,6 +93,8 @@ class BackupScheduler:
         """When to renew the lease; None if this node does not hold it."""
         self._waiting_since: float | None = None
         """When this node first tried to start the backup that is due."""
+        self._unused_lease_count = 0
+        """How many attempts in a row have found the lease, but no member that takes a backup."""
         self._running_until: float | None = None
         """When this node's backup counts as stalled, unless it makes progress; None between backups."""
         self._update_status(
@@ -243,6 +246,7 @@ class BackupScheduler:
         """Take the lease, unless it serves no backup. Raises LeaseExists if another node may be taking a backup."""
         if self._waiting_since is None:
             self._waiting_since = time.monotonic()
+            self._unused_lease_count = 0
         waited_s = time.monotonic() - self._waiting_since
         if waited_s < LEASE_RETRY_DELAY_S:
             self._grant_lease()
@@ -250,16 +254,22 @@ class BackupScheduler:
 
         # Of two waiting nodes, the later one then sees the backup of the earlier one.
         self._wait_for_own_second()
-        other_ids = [node_id for node_id in self._list_member_ids() if node_id != self._view.identity.node_id]
-        running_states = [self._fetch_backup_running(node_id) for node_id in other_ids]
-        if any(running_states):
-            raise errors.LeaseExists
         try:
             self._grant_lease()
         except errors.LeaseExists:
-            max_wait_s = max(LEASE_TTL_MS / 1_000, self._interval_s / 4)
-            if None in running_states and waited_s < max_wait_s and self._may_be_lease_of_node():
+            self._unused_lease_count = 0 if self._may_lease_be_in_use(waited_s) else self._unused_lease_count + 1
+            # A member reports its backup up to a second after it has taken the lease.
+            if self._unused_lease_count < MIN_UNUSED_LEASE_COUNT:
                 raise
+            log.warning("taking a backup without the lease %d, which no member is using", BACKUP_LEASE_ID)
+
+    def _may_lease_be_in_use(self, waited_s: float) -> bool:
+        other_ids = [node_id for node_id in self._list_member_ids() if node_id != self._view.identity.node_id]
+        running_states = [self._fetch_backup_running(node_id) for node_id in other_ids]
+        if any(running_states):
+            return True
+        max_wait_s = max(LEASE_TTL_MS / 1_000, self._interval_s / 4)
+        return None in running_states and waited_s < max_wait_s and self._may_be_lease_of_node()
 
     def _grant_lease(self) -> None:
         self._request(LeaseGrantOp(ttl_ms=LEASE_TTL_MS, id=BACKUP_LEASE_ID))

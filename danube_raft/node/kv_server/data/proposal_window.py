@@ -9,7 +9,7 @@ flight. Each applied batch measures that amount by Little's law, whether the bot
     bytes in flight when it was proposed × target latency / its latency
 
 The target is one second, and at most a third of the writes' timeout. Long round trips and slow disks raise it to that
-limit, as does a window with too few batches, or with less than this node's share (`consensus/fair_share.py`).
+limit, as does a window with too few batches, or with less than this node's share (`consensus/member_share.py`).
 Delays that fewer bytes would not shorten are added: a slow fsync, and the lag of a follower behind the writes of other
 nodes (`consensus/follower_lag.py`).
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 SAMPLE_INTERVAL_MS = 500
 
 
-class FairShare:
+class MemberShare:
     """The share, averaged over the last few samples."""
 
     def __init__(self) -> None:
