@@ -53,6 +53,8 @@ from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION
 
 MAX_EVENTS_PER_FANOUT = 10_000
 """Maximum number of new events that one call of `collect` distributes, because other clients wait while it runs."""
+MAX_EXTRA_EVENTS_PER_FANOUT = 200_000
+"""While a backlog exists, a call also distributes twice as many events as were just applied, up to this number."""
 MAX_MATCHES_PER_FANOUT = 100_000
 """One call of `collect` stops distributing after it has looked at this many groups, counted once per event."""
 MAX_MATCHES_BEFORE_COMPACTION = 1_000_000
@@ -123,6 +125,7 @@ class Watches:
         self._last_fanned_out_revision = history.revision
         self._distributed_event_offset = 0
         """Number of events of the revision after `_last_fanned_out_revision` that are already distributed."""
+        self._revision_at_last_fanout = history.revision
 
         self._pending_match_count = 0
         """An upper bound of the number of pending events in all groups."""
@@ -143,6 +146,8 @@ class Watches:
         self.index = EventIndex(history)
         self.progressed_watch_ids: list[Hashable] = []
         """The watches that were unsynced and have advanced in the last call of `collect`."""
+        self.packed_event_count = 0
+        """The events in the frames of the last call of `collect`. A shared frame counts once."""
         self._byte_budget = 0
         """Bytes that this call of `collect` may still send."""
         self.large_event_bytes_in_flight: dict[Hashable, int] = {}
@@ -327,9 +332,16 @@ class Watches:
         # Reserve half for unsynced watches, so that a steady stream of events for synced watches cannot starve them.
         self._byte_budget = max_bytes // 2
         if not self._is_sending_pending_events:
-            self._distribute_events(min(max_events, MAX_EVENTS_PER_FANOUT), MAX_MATCHES_PER_FANOUT)
+            event_budget = min(max_events, MAX_EVENTS_PER_FANOUT)
+            history = self._history
+            if self._last_fanned_out_revision < self._revision_at_last_fanout:
+                new_event_count = len(history.events) - history.event_position(self._revision_at_last_fanout + 1)
+                event_budget += min(2 * new_event_count, MAX_EXTRA_EVENTS_PER_FANOUT)
+            self._revision_at_last_fanout = history.revision
+            self._distribute_events(event_budget, MAX_MATCHES_PER_FANOUT)
 
         output = WatchOutput(frames=[], compacted=[], has_more=False)
+        self.packed_event_count = 0
         self._is_sending_pending_events = False
         if not self._distributed_event_offset:
             for group in list(islice(self._pending_groups, MAX_GROUPS_PER_COLLECT)):
@@ -408,6 +420,12 @@ class Watches:
 
         start = history.event_position(distributed_revision + 1) + event_offset
         end = start + max_events
+        if end < len(history.events):
+            # Nothing is sent while the frontier is inside a revision, so prefer to stop between two.
+            boundary = history.event_position(history.events[end][MOD_REVISION])
+            if boundary > start:
+                end = boundary
+
         match_count = 0
         find_groups_for_key = self._groups_by_prefix.find
         pending_groups = self._pending_groups
@@ -468,6 +486,7 @@ class Watches:
             return []
 
         frame = pack_frame(events, has_more)
+        self.packed_event_count += len(events)
         size = len(frame)
         cost_bytes = size if size > MIN_FRAME_COST_BYTES else MIN_FRAME_COST_BYTES
         keys = keys[: max(1, self._byte_budget // cost_bytes)]

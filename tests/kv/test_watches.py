@@ -505,8 +505,9 @@ def test_huge_revision_is_matched_in_steps_and_delivered_whole(store):
     store.execute("put", "/k", b"x")
     store.execute("delete_prefix", "/k")
     store.execute("put", "/o", b"x")
+    assert _frames(store, max_events=4) == [(("front",), ["/k"], 12, False)]
     assert store.watches.collect(1 << 20, max_events=4) == ([], [], True)
-    assert (store.watches.progress_revision("front"), store.watches.progress_revision("other")) == (11, 12)
+    assert (store.watches.progress_revision("front"), store.watches.progress_revision("other")) == (12, 12)
     store.watch("late", "/")
     store.execute("put", "/k", b"y")
     received = []
@@ -522,7 +523,7 @@ def test_huge_revision_is_matched_in_steps_and_delivered_whole(store):
             by_watch.setdefault(key, []).extend(_summarize(events))
     deleted = [(1, key, 13) for key in sorted(["/k", *(f"/k{n}" for n in range(10))])]
     assert by_watch == {
-        "front": [(0, "/k", 12), *deleted, (0, "/k", 15)],
+        "front": [*deleted, (0, "/k", 15)],
         "other": [(0, "/o", 14)],
         "late": [(0, "/k", 15)],
     }
@@ -648,3 +649,23 @@ def test_compactions_of_a_backlog_leave_no_gap_and_no_early_progress(store, monk
             assert not events or store.watches.progress_revision(key) < events[0][0]
     assert not all(collect() for _ in range(1_000))
     assert not any(unsent.values())
+
+
+def test_stream_of_large_revisions_does_not_delay_other_events(store, monkeypatch):
+    monkeypatch.setattr(kv_watches, "MAX_EVENTS_PER_FANOUT", 7)
+    store.watch("w", "/light")
+    large_txn = [("put", f"/heavy/{number}", b"") for number in range(50)]
+    event_count = 0
+    for put_count in range(1, 20):
+        store.execute("txn", (), large_txn)
+        store.execute("put", "/light", b"")
+        event_count += sum(len(keys) for _, keys, _, _ in _frames(store))
+        assert event_count >= put_count - 1
+
+
+def test_backlog_is_sent_revision_by_revision(store, monkeypatch):
+    monkeypatch.setattr(kv_watches, "MAX_EVENTS_PER_FANOUT", 7)
+    store.watch("w", "/light")
+    store.execute("put", "/light", b"")
+    store.execute("txn", (), [("put", f"/heavy/{number}", b"") for number in range(50)])
+    assert [keys for _, keys, _, _ in _frames(store)] == [["/light"]]

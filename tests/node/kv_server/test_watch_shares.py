@@ -273,6 +273,48 @@ def test_positions_of_paused_watches_follow_their_events(open_node, monkeypatch)
     assert (reply[REPLY_REQUEST_ID], reply[REPLY_RESULT]) == (1_001, (node.machine.revision,) * 2)
 
 
+def test_frame_of_many_small_events_fills_the_window(open_node, monkeypatch):
+    node = open_node
+    monkeypatch.setattr(watch_lanes, "WINDOW_BYTES", 20_000)
+    open_watches(node, 128, "/other", envelope=RELAYED, client_id=1, serial=1)
+    open_watches(node, 1, "/k", first_id=999, envelope=RELAYED, client_id=1, serial=1)
+    for number in range(300):
+        node.machine.apply(put(number + 1, "/k"))
+    node.commit(put(301, "/k"))
+    assert sum(is_event(reply) for _, reply in take_replies(node)) == 1
+    node.commit(put(302, "/k"))
+    assert not any(is_event(reply) for _, reply in take_replies(node))
+
+
+@pytest.mark.parametrize(("from_revision", "has_window"), [(2, True), (25, False)])
+def test_long_replays_have_a_window_on_a_node_with_few_watches(open_node, monkeypatch, from_revision, has_window):
+    node = open_node
+    monkeypatch.setattr(watch_lanes, "WINDOW_BYTES", 100)
+    monkeypatch.setattr(watch_lanes, "LONG_REPLAY_EVENTS", 20)
+    for number in range(30):
+        node.commit(put(number + 1, "/k"))
+    for watch_id in range(1, 21):
+        node.send("watch", watch_id, "/k", from_revision, envelope=RELAYED, client_id=1, serial=1)
+    node.tick()
+    assert sum(is_event(reply) for _, reply in take_replies(node)) == 20
+    node.commit(put(31, "/k"))
+    assert sum(is_event(reply) for _, reply in take_replies(node)) == (16 if has_window else 20)
+
+
+def test_held_positions_are_returned_when_the_last_watch_of_their_lane_closes(open_node, monkeypatch):
+    node = open_node
+    monkeypatch.setattr(watch_lanes, "WINDOW_BYTES", 100)
+    open_watches(node, 129, "/k", envelope=RELAYED, client_id=1, serial=1)
+    node.commit(put(1, "/k"))
+    node.commit(put(2, "/k"))
+    node.send_and_run("watch_positions", 1_000, (129,), envelope=RELAYED)
+    assert node.replies(1_000) == []
+    take_replies(node)
+
+    node.send_and_run("watch_cancel", 1_001, 129, envelope=RELAYED)
+    assert [reply[REPLY_RESULT] for _, reply in take_replies(node) if reply[REPLY_REQUEST_ID] == 1_000] == [(None,)]
+
+
 def test_large_values_reach_many_watches_before_a_compaction_can_follow(open_node):
     open_watches(open_node, 1_000, "/k", envelope=RELAYED, client_id=1, serial=1)
     open_node.commit(put(1, "/k", bytes(30_000)))

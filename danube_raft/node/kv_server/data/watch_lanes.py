@@ -3,7 +3,7 @@
 Each lane has its own `Watches`, and with it its own position in the history and its own budget in each event-loop
 iteration. A lane may lag without holding back another. A watch stays in the lane that it got when it was opened:
 
-    rank 0   the first 16 watches of its user, and any watch of a node that has fewer than 128
+    rank 0   the first 16 watches of its user, and any watch of a node that has fewer than 128, except long replays
     rank 1   up to the first 256 watches of its user
     rank 2   all others
 
@@ -26,10 +26,14 @@ from danube_raft.kv.watches import Watches
 RANK_BOUNDS: Final = (16, 256)
 MIN_WATCHES_FOR_LANES: Final = 128
 """A few watches cannot delay each other much, and cost least if they share their frames."""
+LONG_REPLAY_EVENTS = 10_000
+"""A watch of the etcd process that starts further in the past needs a window even on a node with few watches."""
 WINDOW_BYTES = 4 * MIB
 """A small frame counts as `MIN_FRAME_COST_BYTES`."""
 LARGE_FRAME_DIVISOR: Final = 16
 """A large frame counts as its size divided by this, because the etcd process spends its time mostly per frame."""
+EVENT_COST_BYTES: Final = 100
+"""Each event also counts as this size, once for all receivers of its frame, because the etcd process translates it."""
 MARKERS_PER_WINDOW: Final = 4
 WINDOW_TIMEOUT_MS: Final = 2_000
 """A lane resumes after this time, because a restart of the etcd process loses the markers."""
@@ -106,10 +110,14 @@ class Lanes:
 
         history.before_compaction = before_compaction
 
-    def choose(self, user: Hashable, is_relayed: bool) -> Lane:
-        """Return the lane for a new watch. `is_relayed` means that the etcd process receives its frames."""
+    def choose(self, user: Hashable, is_relayed: bool, past_event_count: int) -> Lane:
+        """Return the lane for a new watch, which starts `past_event_count` events before the end of the history.
+
+        `is_relayed` means that the etcd process receives its frames.
+        """
         rank = bisect_right(RANK_BOUNDS, self._counts_by_user.get(user, 0))
-        if not rank or self._count < MIN_WATCHES_FOR_LANES:
+        is_long_replay = is_relayed and past_event_count > LONG_REPLAY_EVENTS
+        if not rank or (self._count < MIN_WATCHES_FOR_LANES and not is_long_replay):
             return self.all[0]
         return self.all[rank + len(RANK_BOUNDS) if is_relayed else rank]
 

@@ -39,7 +39,13 @@ from danube_raft.node.handler import INTERNAL_IDENTITY_PREFIX, Envelope
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.clients.usage import RequestOrigin
-from danube_raft.node.kv_server.data.watch_lanes import LARGE_FRAME_DIVISOR, WINDOW_TIMEOUT_MS, Lane, Lanes
+from danube_raft.node.kv_server.data.watch_lanes import (
+    EVENT_COST_BYTES,
+    LARGE_FRAME_DIVISOR,
+    WINDOW_TIMEOUT_MS,
+    Lane,
+    Lanes,
+)
 from danube_raft.node.kv_server.data.watch_memory import WatchMemory, estimate_watch_bytes
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.system.host import UNIX_PEER, Host
@@ -216,12 +222,14 @@ class WatchService(Service):
         is_relayed = is_from_etcd_port and connection.startswith(INTERNAL_IDENTITY_PREFIX)
         if is_relayed:
             self._etcd_process_identity = connection
-        lane = self._lanes.choose(user, is_relayed)
+        history = self._replica.machine.history
+        past_event_count = 0 if from_revision is None else len(history.events) - history.event_position(from_revision)
+        lane = self._lanes.choose(user, is_relayed, past_event_count)
 
         initial_credit_bytes = min(op.credit_bytes, self._config.watch_credit_max_bytes)
         if from_revision is not None and not is_from_etcd_port:
             # Like etcd, the etcd port serves the events of its compaction revision without previous records.
-            check_events_retained(self._replica.machine.history, event_options, from_revision - 1)
+            check_events_retained(history, event_options, from_revision - 1)
         first_revision = lane.watches.add(key, prefixes, from_revision, initial_credit_bytes, event_options)
         progress_revision = min(first_revision - 1, self._revision)
         watch = _OpenWatch(request, lane, size_bytes, now, progress_revision, is_from_etcd_port)
@@ -249,6 +257,7 @@ class WatchService(Service):
         if not (was_used and lane.count):
             self._used_lanes = [each for each in self._lanes.all if each.count]
             self._retry_position_requests()
+            self.wake()
 
     def add_flow_control_credit(self, request: ClientRequest, now: int) -> None:
         op = request.parse(WatchCreditOp)
@@ -458,7 +467,7 @@ class WatchService(Service):
         collected_frames = watches.collect(config.watch_frame_max_bytes, max_bytes, config.turn_work_max // 2)
 
         revision = self._revision
-        sent_bytes = 0
+        sent_bytes = watches.packed_event_count * EVENT_COST_BYTES
         are_all_checked = not lane.unchecked_keys
         for keys, frame in collected_frames.frames:
             if lane.has_window:
