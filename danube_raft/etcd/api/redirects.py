@@ -23,7 +23,7 @@ from time import monotonic
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
-from danube_raft.etcd.api.flow.turns import CPU_TURN
+from danube_raft.etcd.api.flow.cpu_turns import TakeCpuTurn
 from danube_raft.etcd.api.records import EtcdError
 from danube_raft.etcd.api.request_limits import find_write_size_error
 from danube_raft.etcd.api.retries import Attempt, Retries
@@ -76,7 +76,7 @@ def is_leader_needed(service: Service, request: Any) -> bool:
     try:
         procedure = service(request)
         first = next(procedure)
-        if first is CPU_TURN:
+        if isinstance(first, TakeCpuTurn):
             first = next(procedure)
         if isinstance(first, NodeRequest) and first.consistency == STALE:
             # A write may start with a read that estimates the size of its response, and continues if that read fails.

@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Generator, Hashable
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic
@@ -29,8 +29,9 @@ from danube_raft.errors import Overloaded, Timeout, Uncertain
 from danube_raft.etcd.api.flow.call_queue import TOO_MANY_REQUESTS, CallQueue, ParsedCall, StartedCall
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.flow.client_ids import assign_client_id
-from danube_raft.etcd.api.flow.node_link import CONNECTION_LOST_REPLY, NodeLink
-from danube_raft.etcd.api.flow.turns import CPU_TURN, LONG_LANE, TakeTurn, Turn, TurnResult, send_response
+from danube_raft.etcd.api.flow.cpu_turns import TakeCpuTurn
+from danube_raft.etcd.api.flow.node_link import BACKLOG_TIMEOUT_REPLY, CONNECTION_LOST_REPLY, NodeLink, find_holder
+from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn, Turn, TurnResult, send_response
 from danube_raft.etcd.api.records import ACCESS_DENIED_CODES, EtcdError, translate_error
 from danube_raft.etcd.api.request_limits import find_write_size_error
 from danube_raft.etcd.grpc.call import Rpc, Status
@@ -109,7 +110,7 @@ OBSERVER = b"observer"
 READ_BARRIER = NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE, user=INTERNAL_SUPERUSER)
 """After its response, the node has applied every change that was acknowledged before."""
 
-Procedure: TypeAlias = Generator[NodeRequest | TakeTurn, WireReply, Any]
+Procedure: TypeAlias = Generator[NodeRequest | TakeTurn | TakeCpuTurn, WireReply, Any]
 Service: TypeAlias = Callable[[Any], Procedure]
 """Takes a client's request and returns a procedure, whose result is the response. Raises EtcdError."""
 
@@ -274,13 +275,13 @@ class Execution:
             log.exception("internal error while serving an etcd request")
             self._fail(EtcdError(Status.INTERNAL, "etcdserver: internal error"))
         else:
-            if node_request is CPU_TURN:
-                self._wait_for_cpu()
+            if isinstance(node_request, NodeRequest):
+                self._retryable_request = node_request
+                self._send(node_request, self.step)
             elif isinstance(node_request, TakeTurn):
                 self._take_turn(node_request)
             else:
-                self._retryable_request = node_request
-                self._send(node_request, self.step)
+                self._wait_for_cpu(node_request)
 
     def _fail(self, error: EtcdError) -> None:
         if isinstance(error, _AdminRequiredError):
@@ -307,17 +308,33 @@ class Execution:
             has_succeeded = self._request_id != 0 and not is_lost
             slot.queue.leave(slot, has_succeeded, is_lost)
 
-    def _wait_for_cpu(self) -> None:
+    def _find_user(self) -> Hashable:
+        """The user that the caller claims to be, or its connection if it has no credentials."""
         assert self._exchange is not None
+        return find_holder(self._client.user, assign_client_id(self._exchange.connection))
+
+    def _wait_for_cpu(self, turn_request: TakeCpuTurn) -> None:
         if self.slot is not None:
             self.slot.queue.record_later_wait()
-        self._client.link.cpu_turns.add(assign_client_id(self._exchange.connection), self._resume_with_cpu)
+        self._client.link.cpu_turns.add(self._find_user(), partial(self._resume_with_cpu, turn_request))
 
-    def _resume_with_cpu(self) -> None:
+    def _resume_with_cpu(self, turn_request: TakeCpuTurn) -> int:
+        if self._is_cancelled:
+            self.step(CONNECTION_LOST_REPLY)
+        elif self._is_too_late_for(turn_request):
+            self.step(BACKLOG_TIMEOUT_REPLY)
+        else:
+            self.step(None)
+        return self._request_id
+
+    def _is_too_late_for(self, turn_request: TakeCpuTurn) -> bool:
         """In an overload, every call would otherwise be computed at the last moment, and none would end in time."""
-        margin_s = min(self._timeout_ms / 10_000, MAX_DEADLINE_MARGIN_S)
-        is_late = self.deadline is not None and self.deadline - margin_s <= monotonic()
-        self.step(CONNECTION_LOST_REPLY if self._is_cancelled or is_late else None)
+        if self.deadline is None:
+            return False
+        remaining_s = self.deadline - monotonic()
+        if remaining_s > MAX_DEADLINE_MARGIN_S:
+            return False
+        return remaining_s <= 0 or remaining_s <= turn_request.estimate_min_duration_s()
 
     def _take_turn(self, turn_request: TakeTurn) -> None:
         assert self._exchange is not None
@@ -378,6 +395,8 @@ class Execution:
         if self._exchange is not None:
             # A lane counts as a client, or else all of it would wait for the other reads of one connection.
             client_id = assign_client_id(self._exchange.connection if self._turn is None else self._turn.lane)
+            if self._client.link.cpu_turns.pauses.heavy_users:
+                self._client.link.cpu_turns.record_request(self._find_user())
 
         self._request_id = self._client.link.request(
             caller, op_name, operation, on_reply, consistency, timeout_ms, client_id, call_deadline, self.slot
@@ -385,7 +404,7 @@ class Execution:
         self._last_op_name = op_name
 
 
-def _is_write(node_request: NodeRequest | TakeTurn) -> bool:
+def _is_write(node_request: NodeRequest | TakeTurn | TakeCpuTurn) -> bool:
     return isinstance(node_request, NodeRequest) and node_request.operation.declaration.kind == WRITE
 
 

@@ -19,6 +19,7 @@ from typing import Any, Final
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.flow import turns
 from danube_raft.etcd.api.flow.chunks import CHUNK_BYTES, ChunkedMessage
+from danube_raft.etcd.api.flow.cpu_turns import TakeCpuTurn
 from danube_raft.etcd.api.flow.large_reads import (
     Reading,
     has_result,
@@ -26,7 +27,7 @@ from danube_raft.etcd.api.flow.large_reads import (
     read_in_pages,
     take_turn_for_write,
 )
-from danube_raft.etcd.api.flow.turns import CPU_TURN, LONG_LANE, TakeTurn
+from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
 from danube_raft.etcd.api.kv import delete_range_step, put_step, range_step, read_range_at
 from danube_raft.etcd.api.locks import check_recipe_key_collision
 from danube_raft.etcd.api.records import (
@@ -81,7 +82,10 @@ _MOD_REVISION_EQUALS: Final = COMPARE_FIELDS.index("mod_revision"), COMPARE_OPER
 MAX_BATCHED_RANGES: Final = 256
 """The ranges in one request to the node, while the port evaluates a transaction."""
 MAX_IMMEDIATE_ITEMS: Final = 512
-"""A transaction with more conditions and operations waits for its connection's share of the CPU time."""
+"""A transaction with more conditions and operations waits for its user's share of the CPU time."""
+MIN_S_PER_ITEM: Final = 5e-6
+"""A low estimate of the time to translate and validate a condition or an operation."""
+MAX_ESTIMATED_ITEMS: Final = 100_000
 
 
 def txn(request: Any, max_txn_ops: int = DEFAULT_MAX_TXN_STEPS) -> Procedure:
@@ -135,22 +139,27 @@ def _run_swap(swap: CompareAndSwapOp, reads_on_failure: bool) -> Procedure:
     return with_header(response, reply)
 
 
-def _has_many_items(request: Any) -> bool:
+def _count_items(request: Any, limit: int) -> int:
+    """Count the conditions and operations, also nested ones. Stops as soon as they exceed `limit`."""
     item_count = 0
     uncounted_txns = [request]
     while uncounted_txns:
         current = uncounted_txns.pop()
         item_count += len(current.compare) + len(current.success) + len(current.failure)
-        if item_count > MAX_IMMEDIATE_ITEMS:
-            return True
+        if item_count > limit:
+            break
         operations = (*current.success, *current.failure)
         uncounted_txns += [operation.request_txn for operation in operations if operation.HasField("request_txn")]
-    return False
+    return item_count
+
+
+def _estimate_min_duration_s(request: Any) -> float:
+    return MIN_S_PER_ITEM * _count_items(request, MAX_ESTIMATED_ITEMS)
 
 
 def _run_transaction(request: Any, max_txn_ops: int) -> Procedure:
-    if _has_many_items(request):
-        yield CPU_TURN
+    if _count_items(request, MAX_IMMEDIATE_ITEMS) > MAX_IMMEDIATE_ITEMS:
+        yield TakeCpuTurn(partial(_estimate_min_duration_s, request))
     contents = _Contents()
     transaction = _translate_txn(request, max_txn_ops, contents)
     steps = contents.steps

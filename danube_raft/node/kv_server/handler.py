@@ -183,7 +183,7 @@ class KvServer(Handler):
         self._usage_service = UsageService(replica, read_queue, self.access, self.watches, self._polls, host)
         self._level_raiser = LevelRaiser(replica, self.writes)
         level_confirmation = LevelConfirmation(replica, self.writes)
-        self._intake = Intake(replica, self._on_client_message, self._stopwatch)
+        self._intake = Intake(replica, self.access, self._on_client_message, self._stopwatch)
 
         self._services: tuple[Service, ...] = (
             self._intake,
@@ -399,6 +399,8 @@ class KvServer(Handler):
                         user_name,
                     ),
                 )
+                if self._intake.pauses.heavy_users and len(body) < MIN_LARGE_BODY_BYTES:
+                    self._intake.record_small_request(request, now)
                 self._serve(request, now)
 
         if undecodable:

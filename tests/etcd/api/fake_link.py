@@ -5,6 +5,7 @@ from h2.settings import SettingCodes
 from danube_raft.config import Config
 from danube_raft.etcd.api import front, messages
 from danube_raft.etcd.api.flow.call_queue import create_call_queues
+from danube_raft.etcd.api.flow.cpu_turns import CpuTurns
 from danube_raft.etcd.api.flow.rejections import Rejections
 from danube_raft.etcd.api.flow.turns import create_lanes
 from tests.support.etcd.http2_client import REQUEST, Client
@@ -28,6 +29,7 @@ class FakeLink:
         self.rejections = Rejections()
         self.call_queues = create_open_queues(self.rejections)
         self.lanes = create_lanes()
+        self.cpu_turns = CpuTurns(())
         self.one_way_requests = []
         self.watch_callbacks = []
         self.requests = []

@@ -1,5 +1,6 @@
 """Connects the etcd port's procedures to a stepped node, without sockets."""
 
+from danube_raft.etcd.api.flow.cpu_turns import CpuTurns
 from danube_raft.etcd.api.flow.node_link import CONNECTION_LOST_REPLY
 from danube_raft.etcd.api.flow.rejections import Rejections
 from danube_raft.etcd.api.flow.turns import create_lanes
@@ -16,6 +17,7 @@ class SteppedLink:
         self.rejections = Rejections()
         self.call_queues = create_open_queues(self.rejections)
         self.lanes = create_lanes()
+        self.cpu_turns = CpuTurns(())
         self.op_names = set()
         self._callbacks = {}
 

@@ -16,10 +16,10 @@ from danube_raft.errors import NoLeader, Overloaded
 from danube_raft.etcd.api import messages, redirects, service, txn
 from danube_raft.etcd.api.flow import backlog, call_queue, call_window, cpu_turns, node_link, reply_queue
 from danube_raft.etcd.api.flow.shared_lists import ListTicket
-from danube_raft.etcd.api.flow.turns import CPU_TURN, LONG_LANE, TakeTurn
+from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
 from danube_raft.etcd.api.service import Client, NodeRequest
 from danube_raft.etcd.grpc.exchange import Caller
-from danube_raft.node.handler import FromClient
+from danube_raft.node.handler import Credentials, FromClient, pack_caller
 from danube_raft.node.transport.client_port import split_by_caller
 from danube_raft.wire import codec
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, OP, REQUEST_ID, STALE, TIMEOUT_MS, VERSION
@@ -38,6 +38,9 @@ RANGE = NodeRequest(EMPTY_RANGE_READ, STALE)
 LARGE_GET = NodeRequest(GetOp(b"a"), STALE)
 """The node responds at once, and the port needs the time for the translation."""
 STEPS_BY_QUEUE = {"writes": [PUT], "lane": [TakeTurn(LONG_LANE), RANGE], "replies": [LARGE_GET]}
+CPU_TURN = cpu_turns.TakeCpuTurn(lambda: 1 / CAPACITY_PER_S)
+LONG_COMPUTATION_S = 0.5
+LONG_CPU_TURN = cpu_turns.TakeCpuTurn(lambda: LONG_COMPUTATION_S)
 
 
 class ModelNode:
@@ -143,7 +146,9 @@ def port(monkeypatch):
 class Call:
     """A unary call whose client cancels it after `timeout_s`."""
 
-    def __init__(self, port, steps, timeout_s, start_s=0.01, connection=None, sends_deadline=True, message_bytes=0):
+    def __init__(
+        self, port, steps, timeout_s, start_s=0.01, connection=None, sends_deadline=True, message_bytes=0, token=b""
+    ):
         self._port, self._deadline = port, start_s + timeout_s
         self.started_at, self.on_finish = start_s, lambda: None
         self.outcome = self.ended_at = None
@@ -157,7 +162,8 @@ class Call:
             is_finished=True,
         )
         queue_kind = WRITE if isinstance(steps, list) and steps[0] is PUT else READ
-        service.serve_unary(self._run_steps, self, Client(port.link, b"user"), queue_kind)
+        user = pack_caller(Credentials(has_open_access=False, token=token).pack()) if token else b"user"
+        service.serve_unary(self._run_steps, self, Client(port.link, user), queue_kind)
         port.loop.call_at(start_s, self.on_message, steps)
         port.loop.call_at(self._deadline, lambda: self.outcome or self.exchange.on_close())
 
@@ -167,6 +173,9 @@ class Call:
             if step is LARGE_GET or step is CPU_TURN:
                 self._port.cpu_s += 1 / CAPACITY_PER_S
                 self._port.loop.pause_for(SECOND // CAPACITY_PER_S)
+            elif step is LONG_CPU_TURN:
+                self._port.cpu_s += LONG_COMPUTATION_S
+                self._port.loop.pause_for(int(SECOND * LONG_COMPUTATION_S))
         return SimpleNamespace(SerializeToString=bytes)
 
     def finish(self, message=None, status=None, text="ok"):
@@ -528,9 +537,63 @@ def test_long_computation_is_skipped_if_its_call_has_ended(port):
     assert port.link.call_queues[READ].window.load == 0
 
 
+def test_computation_that_cannot_end_in_time_is_rejected(port):
+    call = Call(port, [LONG_CPU_TURN, PUT], timeout_s=LONG_COMPUTATION_S / 2)
+    port.run_until(1)
+    assert call.outcome == call_queue.TOO_MANY_REQUESTS
+    assert port.cpu_s == 0
+
+
+def test_short_computation_starts_shortly_before_its_deadline(port):
+    Call(port, [LONG_CPU_TURN], timeout_s=10)
+    Call(port, [cpu_turns.TakeCpuTurn(lambda: 0.001), PUT], timeout_s=LONG_COMPUTATION_S + 0.045)
+    port.run_until(1)
+    assert len(port.node.timeouts_ms) == 1
+
+
+def test_more_connections_gain_a_user_no_cpu_turns(port):
+    for _ in range(20):
+        Call(port, [CPU_TURN], timeout_s=10, token=b"heavy")
+    light_call = Call(port, [CPU_TURN], timeout_s=10, start_s=0.011, token=b"light")
+    port.run_until(10)
+    assert light_call.ended_at < 5 / CAPACITY_PER_S
+
+
+@pytest.fixture
+def busy_port(port, monkeypatch):
+    """A port whose clock advances during a computation."""
+    loop = port.loop
+    monkeypatch.setattr(loop, "time", lambda: max(loop.schedule.now, loop._paused_until) / SECOND)
+    return port
+
+
+def test_pause_grows_with_the_long_requests_that_the_node_has(busy_port, monkeypatch):
+    monkeypatch.setattr(busy_port.node, "_respond", lambda *_: None)
+    for _ in range(6):
+        Call(busy_port, [LONG_CPU_TURN, RANGE], timeout_s=10, token=b"heavy")
+    for number in range(20):
+        Call(busy_port, [PUT], timeout_s=10, start_s=0.2 * number, token=b"light")
+    busy_port.run_until(3.5)
+    assert busy_port.cpu_s <= 5 * LONG_COMPUTATION_S
+    busy_port.run_until(6.5)
+    assert busy_port.cpu_s == 6 * LONG_COMPUTATION_S
+
+
+@pytest.mark.parametrize(("token", "has_pauses"), [(b"heavy", False), (b"light", True)])
+def test_long_computations_pause_only_beside_another_user(busy_port, token, has_pauses):
+    port = busy_port
+    heavy_calls = [Call(port, [LONG_CPU_TURN], timeout_s=10, token=b"heavy") for _ in range(6)]
+    Call(port, [PUT], timeout_s=10, start_s=0.6, token=token)
+    port.run_until(10)
+    paused_s = heavy_calls[-1].ended_at - port.cpu_s
+    assert set(count_outcomes(heavy_calls)) == {"ok"}
+    assert (paused_s > 0.1) == has_pauses
+    assert paused_s < port.cpu_s / 4
+
+
 @pytest.mark.parametrize(("width", "must_wait"), [(22, False), (23, True)])
 def test_large_transaction_waits_for_cpu_time_before_its_translation(width, must_wait):
     gets = [{"request_range": {"key": b"a"}}] * width
     request = messages.TxnRequest(success=[{"request_txn": {"success": gets}}] * width)
-    assert (next(txn.txn(request)) is CPU_TURN) == must_wait
+    assert isinstance(next(txn.txn(request)), cpu_turns.TakeCpuTurn) == must_wait
     assert redirects.is_leader_needed(txn.txn, request)

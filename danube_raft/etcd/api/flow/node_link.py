@@ -116,7 +116,7 @@ def _read_credential(user: bytes) -> bytes:
     return credentials.token.partition(b".")[0] or credentials.name
 
 
-def _find_holder(user: bytes, client_id: int | None) -> Hashable:
+def find_holder(user: bytes, client_id: int | None) -> Hashable:
     """Return the identity that holds a request: its user, or without credentials its connection or host."""
     return _read_credential(user) or client_id or user
 
@@ -138,12 +138,12 @@ class NodeLink:
         """Where unary calls wait before they use this link."""
         self.lanes = create_lanes()
         """Where large reads wait before they use this link."""
-        self.cpu_turns = CpuTurns()
         self._loop = asyncio.get_running_loop()
 
         self._request_ids = itertools.count(1)
         self._pending_requests: dict[int, PendingRequest] = {}
         """In the order of their IDs."""
+        self.cpu_turns = CpuTurns(self._pending_requests)
         self._holdings: RequestHoldings | None = None
         """The pending requests by holder. They are tracked only near the limit."""
         self._last_swept_id = 0
@@ -205,7 +205,7 @@ class NodeLink:
             return request_id
 
         if self._holdings is not None:
-            self._holdings.add(_find_holder(user, client_id), size)
+            self._holdings.add(find_holder(user, client_id), size)
         request = PendingRequest(
             request_id, user, fields, packed, size, callback, deadline, client_id, call_deadline, slot
         )
@@ -235,8 +235,8 @@ class NodeLink:
         if self._holdings is None:
             self._holdings = RequestHoldings(MAX_PENDING_REQUESTS, MAX_QUEUE_BYTES)
             for request in self._pending_requests.values():
-                self._holdings.add(_find_holder(request.user, request.client_id), request.size_bytes)
-        holder = _find_holder(user, client_id)
+                self._holdings.add(find_holder(request.user, request.client_id), request.size_bytes)
+        holder = find_holder(user, client_id)
         return self._holdings.has_room(holder, size, len(self._pending_requests), self._queued_bytes)
 
     def _measure_free_space(self) -> tuple[int, int]:
@@ -277,7 +277,7 @@ class NodeLink:
     def _finish(self, request: PendingRequest, reply: WireReply) -> None:
         del self._pending_requests[request.id]
         if self._holdings is not None:
-            self._holdings.remove(_find_holder(request.user, request.client_id), request.size_bytes)
+            self._holdings.remove(find_holder(request.user, request.client_id), request.size_bytes)
         if request.queue is not None:
             self._move(request, None)
         if request.timer is not None:

@@ -90,10 +90,6 @@ class TakeTurn(NamedTuple):
     ticket: ListTicket | None = None
 
 
-CPU_TURN: Final = TakeTurn(SHORT_LANE)
-"""A procedure yields this object before a long computation. It enters no lane, and waits in `cpu_turns.py`."""
-
-
 class TurnResult(NamedTuple):
     """The result of a procedure that has a turn. The receiver must send the response with the turn, or release it."""
 
