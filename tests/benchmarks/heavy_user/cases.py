@@ -185,6 +185,7 @@ NATIVE_CASES = (
     Case("lease-keys", lambda _: [native("lease_time_to_live", KEYS_LEASE, True)]),
     Case("txn-condition", lambda _: [native("txn", [("version", ">", KEYS, KEYS_END, 0)], [PUT_STEP])]),
     Case("large-puts", lambda c: [native("put", HOT_KEY, c.large_value)]),
+    Case("one-client-large-puts", lambda c: [native("put", HOT_KEY, c.large_value)], connection_count=1),
     Case("small-puts", lambda _: [native("put", HOT_KEY, b"")], caller_count=3_000),
     Case("leased-puts", lambda _: [native("put", name_key(0), b"", False, KEYS_LEASE)], caller_count=1_000),
     Case(
