@@ -95,7 +95,7 @@ async def is_admitted_by_port(certificates, files):
 
     server = socket.create_server(("127.0.0.1", 0))
     address = server.getsockname()
-    listener = Listener(server, Greeter, certificates.context_for_connection, lambda: True, False)
+    listener = Listener(server, Greeter, certificates.context_for_connection, lambda _host: True, False)
     try:
         is_admitted = await asyncio.to_thread(connect)
         await asyncio.gather(*listener._handshake_tasks)

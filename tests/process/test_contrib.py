@@ -108,6 +108,7 @@ def test_status_and_diagnostics_have_exactly_the_declared_fields(reports):
     assert reports.status.keys() == NodeStatus.__annotations__.keys() - disk_fault_keys - recovery_keys
     assert reports.members[0].keys() == MemberStatus.__annotations__.keys()
     failure_only_keys = {*JobFailures.__annotations__, *KeyDeliveryStatus.__annotations__, "etcd_reload_error"}
+    failure_only_keys |= {"session_table", "watches_exhausted_by"}
     assert reports.diagnostics.keys() == NodeDiagnostics.__annotations__.keys() - failure_only_keys
 
 

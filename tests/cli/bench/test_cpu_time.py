@@ -9,7 +9,8 @@ from danube_raft_cli.bench import cpu_time
 from tests.support.client.fake_node import FakeNode
 from tests.support.nodes.real_node import PROCESSES, RealNode
 
-PUTS = 500
+PUTS = 5_000
+"""The kernel counts CPU time in ticks of 10 ms, and each process must use several."""
 
 
 class MemberNode(FakeNode):

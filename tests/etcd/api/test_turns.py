@@ -573,7 +573,7 @@ def random_txn(rng, revision, depth=0):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", series(1, long=30))
 def test_paged_reads_equal_the_transactions_of_the_node(port, monkeypatch, seed):
-    monkeypatch.setattr(transaction, "_SORT_BATCH_RECORDS", 0)
+    monkeypatch.setattr(transaction, "_BATCH_RECORDS", 1)
     monkeypatch.setattr("danube_raft.etcd.api.txn.CHUNK_BYTES", 2_000)
     rng, statuses = random.Random(seed), Counter()
     for _ in range(15):

@@ -50,7 +50,7 @@ def echo_server(files, version="TLS1.3", on_connection=lambda _: None):
         server.handshake_count += 1
         return context
 
-    with closing(Listener(bound_socket, Echo, get_context, lambda: True, False)):
+    with closing(Listener(bound_socket, Echo, get_context, lambda _host: True, False)):
         yield server
 
 

@@ -79,8 +79,10 @@ class ProposalWindow:
             return
 
         latency_ms = now - since
-        target_ms = self._choose_target_ms(load_bytes, batch_bytes, latency_ms, timeout_ms)
+        # A receipt shows that a disk is slow, before `disk_latency_ms` can.
+        target_ms = self._compute_max_target_ms(timeout_ms)
         if is_applied:
+            target_ms = min(target_ms, self._choose_target_ms(load_bytes, batch_bytes, latency_ms, timeout_ms))
             self._measured_at = now
             self.peak_latency_ms = max(latency_ms, self.peak_latency_ms * 15 // 16)
         elif self._measured_at > since or latency_ms > target_ms:
@@ -94,15 +96,17 @@ class ProposalWindow:
         self._bytes_per_ms = max(capacity_bytes, self.limit_bytes) / target_ms
         self.max_batch_bytes = min(self._configured_batch_bytes, self.limit_bytes // MIN_BATCHES_PER_WINDOW)
 
-    def _choose_target_ms(self, load_bytes: int, batch_bytes: int, latency_ms: int, timeout_ms: int) -> int:
+    def _compute_max_target_ms(self, timeout_ms: int) -> int:
         max_queue_ms = min(max(timeout_ms // 3, MIN_TARGET_LATENCY_MS), MAX_TARGET_LATENCY_MS)
-        max_target_ms = self._add_delays(max_queue_ms, timeout_ms)
+        return self._add_delays(max_queue_ms, timeout_ms)
+
+    def _choose_target_ms(self, load_bytes: int, batch_bytes: int, latency_ms: int, timeout_ms: int) -> int:
         base_latency_ms = self.round_trip_ms + self.disk_latency_ms
         target_ms = self._add_delays(SUFFICIENT_QUEUE_MS + BASE_LATENCY_FACTOR * base_latency_ms, timeout_ms)
 
         min_window_bytes = max(PIPELINE_BATCHES * batch_bytes, self.fair_bytes_per_s * target_ms / 1_000)
         min_window_latency_ms = int(latency_ms * min_window_bytes / load_bytes)
-        return min(max(target_ms, min_window_latency_ms), max_target_ms)
+        return max(target_ms, min_window_latency_ms)
 
     def _add_delays(self, queue_ms: int, timeout_ms: int) -> int:
         """Add the delays that fewer bytes would not shorten."""
