@@ -216,6 +216,13 @@ def test_connection_limit_counts_open_descriptors():
     assert all(default_limit.try_reserve(1) for _ in range(10))
 
 
+def test_full_port_without_a_reserve_admits_the_processes_of_its_node(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with closing(GuardedPort(None, connections_max=1, internal_address="ipc://own")) as server:
+        server.connect()
+        assert server.next_request() is not None
+
+
 def test_outdated_libzmq_is_rejected(monkeypatch):
     check_libzmq()
     monkeypatch.setattr(authenticator, "LIBZMQ_MIN_VERSION", (99, 0, 0))
