@@ -4,7 +4,7 @@ YAML would read an unquoted `0150` as octal, `10:00` as 600, `no` as false and `
 every such scalar as text, and `values.py` converts it to the type of its setting.
 
 Setting names may contain uppercase letters and hyphens. A file that specifies a setting twice is rejected, because the
-intended value is ambiguous. A syntax error never quotes the file, because the line may contain a password.
+intended value is ambiguous. `yaml_syntax.py` explains syntax errors.
 
 The only nested settings are those in `meta_store`, the block of a Danube broker's file (`broker_file.py`).
 """
@@ -13,34 +13,17 @@ from __future__ import annotations
 
 import json
 import logging
-import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from dataclasses import fields
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from danube_raft.config.broker_file import BLOCK_NAME, BROKER_SECTIONS, Broker, read_broker
+from danube_raft.config.settings import Config
 from danube_raft.errors import ConfigInvalid
 from danube_raft.quantity import strip_quotes
 
 log = logging.getLogger("danube_raft.config")
-
-_VALID_LINE_PATTERN = re.compile(r"\s*(?:([\w-]+|'[\w-]+'|\"[\w-]+\") *:(?: .*)?|(?:-|#|%).*)?")
-_SYNTAX_ERROR_CAUSES = (
-    (re.compile("\t"), "contains a tab, but YAML allows only spaces"),
-    (
-        re.compile("[\u00a0\u2007\u202f\u3000]"),
-        "contains a non-breaking space, but YAML allows only ordinary spaces",
-    ),
-    (re.compile(r":\s+\"[^\"]*\\"), "contains a backslash in double quotes: use single quotes"),
-    (
-        re.compile(r":\s+[*&!|>%@`\[{]"),
-        "has a value that starts with a YAML special character: put the value in quotes",
-    ),
-    (re.compile(r":\s+\S+:\s"), "contains a second colon: write addresses as host:port, without a space"),
-    (re.compile(r"^\s*[\w-]+ *(=|:\S)"), "needs a colon and a space between the name and the value"),
-)
-_QUOTED_TEXT_PATTERN = re.compile(r""" (?!'\W'|['"]<[a-z ]+>['"])['"].*""")
-"""The end of a parser message from its first quotation that is neither punctuation nor the name of a token."""
 
 
 class FileSettings(NamedTuple):
@@ -52,6 +35,8 @@ class FileSettings(NamedTuple):
     """Set if the file has the block `meta_store`."""
     duplicates: tuple[tuple[str, str], ...] = ()
     """The name and the error message of each setting that is specified twice. `load` reports them."""
+    indented_settings: tuple[tuple[str, str], ...] = ()
+    """The name of each setting whose value is another, indented setting, and the explanation for `load`."""
 
 
 def read_config_file(file: Path) -> FileSettings:
@@ -59,18 +44,37 @@ def read_config_file(file: Path) -> FileSettings:
     line_numbers: dict[str, int] = {}
     block_line_numbers: dict[str, int] = {}
     duplicates: dict[str, str] = {}
+    indented_settings: list[tuple[str, str]] = []
 
     def record_line_numbers(text: str, root_node: Any) -> None:
         line_numbers.update(_setting_line_numbers(file, text, root_node, duplicates))
+        indented_settings.extend(_find_indented_settings(file, root_node))
         for key, value in root_node.value:
             if value.id == "mapping" and key.id == "scalar" and normalize_setting_name(key.value) == BLOCK_NAME:
                 block_line_numbers.update(_setting_line_numbers(file, text, value, duplicates))
+                indented_settings.extend(_find_indented_settings(file, value))
 
     values = _normalize_names(read_yaml(file, record_line_numbers) or {})
     if BLOCK_NAME in duplicates:
         raise ConfigInvalid(duplicates[BLOCK_NAME])
     settings = FileSettings(values, line_numbers, duplicates=tuple(duplicates.items()))
-    return _merge_block(file, settings, block_line_numbers) if BLOCK_NAME in settings.values else settings
+    if BLOCK_NAME in settings.values:
+        settings = _merge_block(file, settings, block_line_numbers)
+    return settings._replace(indented_settings=tuple(indented_settings))
+
+
+def _find_indented_settings(file: Path, mapping_node: Any) -> Iterator[tuple[str, str]]:
+    """Find the indented settings that follow a setting without a value, because YAML reads them as that value."""
+    from danube_raft.config.yaml_syntax import describe_extra_indentation  # noqa: PLC0415 -- imports yaml
+
+    setting_names = {setting.name for setting in fields(Config)}
+    for key, value in mapping_node.value:
+        if value.id != "mapping" or value.flow_style:
+            continue
+        nested_key, _ = value.value[0]
+        if nested_key.id == "scalar" and normalize_setting_name(nested_key.value) in setting_names:
+            cause = describe_extra_indentation(nested_key.start_mark.line + 1, key.start_mark.line + 1)
+            yield normalize_setting_name(str(key.value)), f"configuration file {file}: {cause}"
 
 
 def _normalize_names(content: dict[Any, Any]) -> dict[str, Any]:
@@ -114,7 +118,7 @@ def read_yaml(
     """Read a YAML file whose scalars remain text, or return None if it has no content. Raises ConfigInvalid.
 
     `inspect_root` receives the text and the root of its syntax tree, which still contains duplicate keys. With
-    `like_etcd`, tabs may separate tokens, and only the first document is read.
+    `like_etcd`, only the first document is read.
     """
     try:
         data = file.read_bytes()
@@ -140,20 +144,7 @@ def read_yaml(
 def _parse_yaml(file: Path, text: str, inspect_root: Callable[[str, Any], None], like_etcd: bool) -> Any:
     import yaml  # noqa: PLC0415 -- only the supervisor reads files
 
-    class TextLoader(yaml.SafeLoader):  # type: ignore[misc]
-        """Resolves only nulls and merge keys. All other scalars remain text."""
-
-        yaml_implicit_resolvers = {  # noqa: RUF012 -- declared by the base class
-            first_char: [resolver for resolver in resolvers if resolver[0].endswith((":null", ":merge"))]
-            for first_char, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
-        }
-
-        def scan_to_next_token(self) -> None:
-            """Unlike PyYAML, Go's parser skips a tab wherever it cannot be indentation."""
-            super().scan_to_next_token()
-            while like_etcd and self.peek() == "\t" and (self.flow_level or not self.allow_simple_key):
-                self.forward()
-                super().scan_to_next_token()
+    from danube_raft.config.yaml_syntax import TextLoader, explain_error  # noqa: PLC0415 -- imports yaml
 
     try:
         loader = TextLoader(text)
@@ -168,17 +159,7 @@ def _parse_yaml(file: Path, text: str, inspect_root: Callable[[str, Any], None],
         inspect_root(text, root_node)
         return loader.construct_document(root_node)
     except (yaml.YAMLError, ValueError, KeyError, RecursionError) as error:
-        error_mark = getattr(error, "problem_mark", None)
-        if not isinstance(error, yaml.composer.ComposerError):
-            # The start of the unterminated construct.
-            error_mark = getattr(error, "context_mark", None) or error_mark
-        line_number = None if error_mark is None else error_mark.line + 1
-
-        problem = (getattr(error, "problem", None) or " ".join(str(error).split())).removeprefix("but ")
-        if isinstance(error, ValueError | KeyError):
-            problem = "a value does not match its tag or has an invalid escape sequence"
-        cause = _explain_syntax_error(text, _QUOTED_TEXT_PATTERN.sub("", problem), line_number)
-        raise ConfigInvalid(f"configuration file {file} is not valid YAML: {cause}") from None
+        raise ConfigInvalid(f"configuration file {file} is not valid YAML: {explain_error(text, error)}") from None
 
 
 def normalize_setting_name(raw_name: str) -> str:
@@ -188,6 +169,8 @@ def normalize_setting_name(raw_name: str) -> str:
 
 def _setting_line_numbers(file: Path, text: str, root_node: Any, duplicates: dict[str, str]) -> dict[str, int]:
     """Return the line of each setting, and add to `duplicates`. Raises ConfigInvalid if the root is not a mapping."""
+    from danube_raft.config.yaml_syntax import explain_line  # noqa: PLC0415 -- imports yaml
+
     pairs = root_node.value if root_node.id == "mapping" else [(root_node, root_node)]
     line_numbers: dict[str, int] = {}
     for key, _ in pairs:
@@ -197,7 +180,7 @@ def _setting_line_numbers(file: Path, text: str, root_node: Any, duplicates: dic
         name = normalize_setting_name(key.value) if key.id == "scalar" else ""
         line_number = key.start_mark.line + 1
         if root_node.id != "mapping" or not name.isidentifier():
-            cause = _explain_syntax_error(text, "unexpected syntax", line_number)
+            cause = explain_line(text, "unexpected syntax", line_number)
             raise ConfigInvalid(f"configuration file {file} must contain lines of the form `setting: value`: {cause}")
 
         if name in line_numbers:
@@ -208,18 +191,3 @@ def _setting_line_numbers(file: Path, text: str, root_node: Any, duplicates: dic
             )
         line_numbers[name] = line_number
     return line_numbers
-
-
-def _explain_syntax_error(text: str, problem: str, line_number: int | None) -> str:
-    """Explain a syntax error at `line_number`, where the parser stopped, or in the first malformed line before it."""
-    lines = text.splitlines()[:line_number]
-    malformed_numbers = (number for number, line in enumerate(lines, 1) if not _VALID_LINE_PATTERN.fullmatch(line))
-    faulty_number = next(malformed_numbers, line_number)
-    if not faulty_number or not lines:
-        return problem
-
-    faulty_line = lines[min(faulty_number, len(lines)) - 1]
-    for pattern, cause in _SYNTAX_ERROR_CAUSES:
-        if pattern.search(faulty_line):
-            return f"line {faulty_number} {cause}"
-    return f"line {faulty_number} cannot be parsed: {problem}"

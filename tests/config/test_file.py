@@ -2,13 +2,16 @@
 
 import logging
 import os
+import random
 import threading
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+import yaml
 
 from danube_raft.config import Config, load
+from danube_raft.config.yaml_syntax import TextLoader
 from danube_raft.errors import ConfigInvalid
 from danube_raft.node.boot import read_cluster_keys
 from tests.support.credentials.cluster_keys import ClusterKeys
@@ -128,8 +131,10 @@ def test_explicit_setting_overrides_yaml_merge_key(tmp_path):
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        ("log_format: text\nlog_level:\tdebug\n", "line 2 contains a tab"),
-        ("log_format: text\nlog_level: debug\t\n", "line 2 contains a tab"),
+        ("log_format: text\n\tlog_level: debug\n", "line 2 contains a tab in its indentation"),
+        ("log_format:\ttext\nraft_listen:\thost1: 7650\t# a\n", "line 2 contains a second colon"),
+        ('log_format: text\ndata_dir: "/a\nlog_level: "info"\n', "line 2 has no closing quote"),
+        ("log_format: text\n\ndata_dir: '/a' b\n", "line 3 cannot be parsed"),
         ("seed_nodes:\n\t- a:1\n", "line 2 contains a tab"),
         ("log_level:\u00a0debug\nlog_format: text\n", "line 1 contains a non-breaking space"),
         ("log_format: text\nlog_level:\u00a0debug\n", "line 2 contains a non-breaking space"),
@@ -170,3 +175,56 @@ def test_syntax_error_names_line_and_cause(tmp_path, content, message):
 )  # fmt: skip
 def test_invalid_setting_error_names_its_line(tmp_path, content, message):
     assert load_error(tmp_path, content) == message
+
+
+@pytest.mark.parametrize("blank", ["\t", " \t", "\t \t"])
+@pytest.mark.parametrize("line_ending", ["\n", "\r\n"])
+def test_tab_means_a_space_outside_indentation(tmp_path, blank, line_ending):
+    template = (
+        "%YAML~1.1~\n---~\n~# a\nlog_level~:~debug~# b\n~\nlog_format:~!!str~'json'~\n~# c\n"
+        "seed_nodes:~\n  -~a:1~\n  -~b:1~# d\ndata_dir:~>-~# e\n  /a\n~"
+    ).replace("\n", line_ending)
+    config = load(write_config(tmp_path, template.replace("~", blank)))
+    assert config == load(write_config(tmp_path, template.replace("~", " ").rstrip()))
+
+
+@pytest.mark.parametrize("value", ["/a\t b\t", "'/a\t b'\t", '"/a\\\t b"', "|-\n  /a\t b"])
+def test_tab_inside_value_is_kept(tmp_path, value):
+    assert load(write_config(tmp_path, f"data_dir:\t{value}\n")).data_dir == "/a\t b"
+
+
+def test_text_that_pyyaml_accepts_keeps_its_values():
+    rng = random.Random(1)
+    parts = ["\t", "\t", " ", "\n", "\n  ", "\nb: ", "x", "#", "'", '"', "\\", "|\n  ", ">\n  ", "- ", "[", "]", ", "]
+    accepted_count = 0
+    for _ in range(3_000):
+        text = "a: " + "".join(rng.choices(parts, k=rng.randrange(1, 8)))
+        try:
+            expected = yaml.safe_load(text)
+        except yaml.YAMLError:
+            continue
+        assert TextLoader(text).get_single_data() == expected, text
+        accepted_count += "\t" in text
+    assert accepted_count > 100
+
+
+@pytest.mark.parametrize(
+    ("content", "aligned_line"),
+    [
+        ("log_format: text\n#\n#\n\n#\n log_level: info\n", 1),
+        ("log_format: text\n\n\n\ndata_dir: /a\n log_level: info\nquota_bytes: 1GiB\n", 5),
+        ("log_format: 'text'\n\n\n\n\n seed_nodes:\n   - a:1\n", 1),
+        ("#\n#\n#\n#\n#\n log_level: info\nlog_format: text\n", 7),
+        ("log_format: text\nseed_nodes:\n  - a:1\n  - b:1\n#\n log_level: info\n", 2),
+        ("log_format: text\nseed_nodes:\n- a:1\n- b:1\n#\n log_level: info\n", 2),
+        ("log_format: text\nseed_nodes:\n - a:1\n - b:1\n#\n log_level: info\n", 2),
+        ("seed_nodes: [\n  a:1,\n  b:1\n]\n#\n log_level: info\n", 1),
+        ("log_format: text\nbackup_dir:\n#\n#\n#\n log_level: info\n", 2),
+        ("meta_store:\n  data_dir: /a\n#\n#\n#\n   log_level: info\n", 2),
+        ("meta_store:\n  data_dir: /a\n#\n#\n#\n log_level: info\n", 1),
+        ("meta_store:\n#\n#\n#\n#\n   log_level: info\n  data_dir: /a\n", 7),
+    ],
+)
+def test_error_names_setting_with_extra_indentation(tmp_path, content, aligned_line):
+    cause = f"line 6 is indented more than line {aligned_line}: remove the extra space at its start"
+    assert load_error(tmp_path, content).endswith(cause)
