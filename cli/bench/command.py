@@ -73,7 +73,7 @@ def bench(
     missed an event.
 
     On a shared machine, compare the CPU time per operation, which is more stable than throughput. The CPU time of the
-    nodes is reported only if all members run on this machine.
+    nodes is reported only to an admin, and only if all members run on this machine.
     """
     if consistency is not None and mode is not BenchMode.GET:
         raise typer.BadParameter(f"--consistency works only with get, not with {mode.value}")

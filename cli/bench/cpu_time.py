@@ -4,7 +4,7 @@ On a shared machine, CPU time is more stable than throughput, because a process 
 
 Every member processes every put, so all members are measured, not only the endpoints that receive the load. A node's
 CPU time is the sum over the processes in its `status`, which excludes the child that writes a snapshot. It is available
-only if all members run on this machine.
+only to an admin, and only if all members run on this machine.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class CpuMeter:
 
 
 def node_processes(store: MetadataStore) -> list[psutil.Process] | None:
-    """Return the processes of all members, or None if a member runs on another machine or does not respond.
+    """Return the processes of all members, or None if a member runs on another machine or does not report them.
 
     Raises Unauthenticated if the nodes reject the client's access key.
     """
@@ -75,7 +75,8 @@ def node_processes(store: MetadataStore) -> list[psutil.Process] | None:
     if not all(map(_is_local_address, addresses)):
         return None
     *_, statuses = query_statuses(store, addresses)
-    if any("error" in status for status in statuses):
+    if not all("pids" in status for status in statuses):
+        # The node has not responded, or the user is not an admin.
         return None
     if len({status.get("node_id") for status in statuses}) < len(statuses):
         # An address that members share has led to the same node twice.

@@ -7,7 +7,8 @@ import pytest
 
 from danube_raft_cli.bench import cpu_time
 from tests.support.client.fake_node import FakeNode
-from tests.support.nodes.real_node import PROCESSES, RealNode
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.nodes.real_node import PROCESSES, RealNode, embedded_node
 
 PUTS = 5_000
 """The kernel counts CPU time in ticks of 10 ms, and each process must use several."""
@@ -64,3 +65,14 @@ def test_unmeasurable_cpu_time_is_reported_as_unknown(run, monkeypatch, address,
         arguments = ("bench", "put", "--total", "10", "--endpoints", node.endpoint)
         assert run(*arguments, "-o", "json").json["nodes_cpu_us_per_op"] is None
         assert "nodes_cpu_us_per_op: not known\n" in run(*arguments).out
+
+
+def test_bench_by_non_admin_reports_cpu_time_as_unknown(run, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    keys = ClusterKeys(tmp_path / "cluster.key")
+    admin_key_file = str(keys.write_admin(tmp_path / "admin.key"))
+    with embedded_node(tmp_path / "data", cluster_key_file=str(keys.path)) as node:
+        monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", node.endpoint)
+        run("user", "add", "app", "--read", "/", "--write", "/", "--key-file", admin_key_file)
+        result = run("bench", "put", "--total", "10", "--key-file", "app.key", "-o", "json")
+    assert (result.code, result.json["ops"], result.json["nodes_cpu_us_per_op"]) == (0, 10, None)
