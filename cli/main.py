@@ -20,6 +20,7 @@ from typer.main import get_command
 from danube_raft.errors import DanubeRaftError, NoConnection, code_name
 from danube_raft.node.system.garbage_collection import defer_garbage_collection
 from danube_raft.node.system.inherited import reset_inherited_state
+from danube_raft.node.system.terminal import protect_terminals
 
 from . import ui
 from .bench.command import bench
@@ -215,6 +216,7 @@ def _run(arguments: list[str]) -> int:
 def main(arguments: list[str] | None = None) -> None:
     """Run the command line and exit."""
     configure_stdout_encoding()
+    protect_terminals()
     reset_inherited_state()
     defer_garbage_collection()
 

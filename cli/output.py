@@ -2,6 +2,8 @@
 
 JSON output is one line, or one line per event for a stream. A stored value appears in it as JSON if it is valid JSON,
 as a string if it is other UTF-8 text, and otherwise as {"base64": …}. Only results go to stdout.
+
+A terminal gets further escapes: see `danube_raft/node/system/terminal.py`.
 """
 
 from __future__ import annotations
@@ -14,11 +16,12 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from enum import Enum
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, TextIO
 
 import typer
 
 from danube_raft.errors import DanubeRaftError
+from danube_raft.node.system.terminal import escape_for_stream
 
 from .json_text import dump_json, parse_json
 
@@ -74,9 +77,12 @@ def format_key(key: str | bytes) -> str:
     return escape_controls(key if isinstance(key, str) else key.decode(errors="backslashreplace"))
 
 
-def shell_quote(key: str | bytes) -> str:
-    """A key as one shell argument. Control characters and invalid UTF-8 need the `$'...'` quoting of bash and zsh."""
-    if isinstance(key, str) and escape_controls(key) == key:
+def shell_quote(key: str | bytes, stream: TextIO | None = None) -> str:
+    """A key as one shell argument. Control characters and invalid UTF-8 need the `$'...'` quoting of bash and zsh.
+
+    So does any character that `stream` would escape, because the displayed argument would name another key.
+    """
+    if isinstance(key, str) and escape_for_stream(escape_controls(key), stream) == key:
         return shlex.quote(key)
     data = key.encode() if isinstance(key, str) else key
     return "$'" + "".join(chr(byte) if byte in _UNESCAPED_BYTE_VALUES else f"\\x{byte:02x}" for byte in data) + "'"
@@ -117,6 +123,14 @@ def print_line(text: str) -> None:
     """Print a line and flush it: a reader at the other end of a pipe may be waiting for it."""
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
+
+
+def print_bytes(content: bytes) -> None:
+    """Print bytes unchanged, except on a terminal, which gets them as escaped text."""
+    if sys.stdout.isatty():
+        sys.stdout.write(content.decode(errors="backslashreplace"))
+    else:
+        sys.stdout.buffer.write(content)
 
 
 def warn(text: str) -> None:
@@ -192,9 +206,15 @@ def truncate(width: int, text: str) -> str:
     return text if len(text) <= width else f"{text[: max(0, width - 3)]}..."
 
 
-def format_table(header: Sequence[str], rows: Sequence[Sequence[Any]]) -> list[str]:
-    """Format a table as lines. The last cell of a row that is shorter than the header does not widen its column."""
-    cells = [[escape_controls(str(cell)) if cell is not None else "" for cell in row] for row in rows]
+def format_table(header: Sequence[str], rows: Sequence[Sequence[Any]], stream: TextIO | None = None) -> list[str]:
+    """Format a table as lines for `stream`, which defaults to stdout.
+
+    The last cell of a row that is shorter than the header does not widen its column.
+    """
+    stream = stream or sys.stdout
+    cells = [
+        ["" if cell is None else escape_for_stream(escape_controls(str(cell)), stream) for cell in row] for row in rows
+    ]
     rows = [list(header), *cells]
     widths = [
         max(len(row[column]) for row in rows if column < len(row) - 1 or len(row) == len(header))

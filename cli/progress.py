@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Self
 
 from danube_raft.errors import DanubeRaftError
+from danube_raft.node.system.terminal import escape_for_terminal, redraw
 
 from .output import escape_controls, truncate
 
@@ -69,7 +70,7 @@ class ProgressBar:
         with self._write_lock:
             self._stopped.set()
             if self._is_bar_drawn:
-                write_stderr(CLEAR_LINE)
+                redraw_line()
 
     def _draw_loop(self, started_at: float) -> None:
         is_terminal = sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
@@ -84,7 +85,7 @@ class ProgressBar:
                 if not self._stopped.is_set():
                     self._is_bar_drawn = is_terminal
                     if is_terminal:
-                        write_stderr(CLEAR_LINE + truncate(_terminal_width() - 1, text))
+                        redraw_line(truncate(_terminal_width() - 1, escape_for_terminal(text)))
                     else:
                         write_stderr(f"{text}\n")
 
@@ -110,6 +111,12 @@ def _terminal_width() -> int:
     with suppress(OSError, ValueError):
         return os.get_terminal_size(sys.stderr.fileno()).columns or 80
     return 80
+
+
+def redraw_line(text: str = "") -> None:
+    """Replace the progress line on the terminal. A failure must not fail the command."""
+    with suppress(OSError, ValueError):
+        redraw(sys.stderr, CLEAR_LINE, text)
 
 
 def write_stderr(text: str) -> None:

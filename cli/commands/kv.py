@@ -46,6 +46,7 @@ from ..output import (
     format_key,
     format_value,
     key_to_json,
+    print_bytes,
     print_line,
     record_to_json,
     shell_quote,
@@ -169,7 +170,7 @@ def get(
     limit: Annotated[int | None, count_option("With --prefix, print at most N records.")] = None,
     revision: Annotated[int | None, count_option("Read the state as of revision N.")] = None,
     consistency: ConsistencyOption = None,
-    raw: Annotated[bool, typer.Option("--raw", help="Print the stored bytes unchanged.")] = False,
+    raw: Annotated[bool, typer.Option("--raw", help="Print the stored bytes unchanged, except on a terminal.")] = False,
     text: Annotated[
         bool, typer.Option("--text", help="Print a string without quotes or escapes, and other values as stored.")
     ] = False,
@@ -201,13 +202,13 @@ def get(
         fail(f"key {key!r} does not exist{hint}", NOT_FOUND)
 
     if raw:
-        sys.stdout.buffer.write(record.raw or b"")
+        print_bytes(record.raw or b"")
     elif text:
         value = value_to_json(record.raw)
         content = record.raw or b""
         if isinstance(value, str):
             content = value.encode(errors="backslashreplace")
-        sys.stdout.buffer.write(content + b"\n")
+        print_bytes(content + b"\n")
     elif output_format is Format.JSON:
         fields = record_to_json(record)
         if keys_only:
@@ -322,8 +323,8 @@ def _warn_if_value_empty(
         if is_leased:
             options += " --include-leased"
         if settings.key_file is not None:
-            options += f" --key-file {shell_quote(settings.key_file)}"
-        key_argument = shell_quote(key)
+            options += f" --key-file {shell_quote(settings.key_file, sys.stderr)}"
+        key_argument = shell_quote(key, sys.stderr)
         command = f"{options} -- {key_argument}" if key_argument.startswith("-") else f"{key_argument} {options}"
         warn(
             f"stdin was empty, so {format_key(key)} now has an empty value. To undo the write, run: danube-raft "

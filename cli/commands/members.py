@@ -20,7 +20,7 @@ from danube_raft.errors import DanubeRaftError
 
 from ..options import Settings, with_settings
 from ..output import Format, column_headers, escape_controls, show, show_result, warn
-from ..progress import CLEAR_LINE, write_stderr
+from ..progress import redraw_line, write_stderr
 from .node import UNKNOWN_VERSION, query_statuses
 
 if TYPE_CHECKING:
@@ -191,12 +191,12 @@ def _progress_printer(warn_if_silent: bool) -> Iterator[Callable[[MemberChangePr
         elif warn_if_silent and time.monotonic() >= warn_at:
             warn_if_silent = False
             if is_terminal:
-                write_stderr(CLEAR_LINE)
+                redraw_line()
             warn(NO_RESPONSE_WARNING.format(**response))
 
         text = _describe_change_progress(response)
         if is_terminal:
-            write_stderr(CLEAR_LINE + text[: shutil.get_terminal_size().columns - 1])
+            redraw_line(text[: shutil.get_terminal_size().columns - 1])
         elif response["waiting"] != last_reason:
             write_stderr(f"{text}\n")
         last_reason = response["waiting"]
@@ -205,7 +205,7 @@ def _progress_printer(warn_if_silent: bool) -> Iterator[Callable[[MemberChangePr
         yield print_progress
     finally:
         if is_terminal and last_reason:
-            write_stderr(CLEAR_LINE)
+            redraw_line()
 
 
 def _describe_change_progress(response: MemberChangeProgress) -> str:

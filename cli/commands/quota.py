@@ -72,7 +72,9 @@ def show(settings: Settings, consistency: CopyConsistencyOption = CopyConsistenc
             )
             for size in groups
         ]
-        print("", *format_table(("PREFIX", "LIVE", "HISTORY", "LARGEST KEY"), rows), sep="\n", file=sys.stderr)
+        print(
+            "", *format_table(("PREFIX", "LIVE", "HISTORY", "LARGEST KEY"), rows, sys.stderr), sep="\n", file=sys.stderr
+        )
     if lease_count:
         print("", describe_leases(lease_count), sep="\n", file=sys.stderr)
 

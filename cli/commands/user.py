@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 
 from danube_raft.errors import ConfigInvalid, DanubeRaftError, InvalidArgument, Overloaded, PermissionDenied, Rejected
+from danube_raft.node.system.terminal import escape_for_terminal
 
 from ..confirmation import YesOption, confirm_changes
 from ..exit_codes import NOT_FOUND
@@ -280,7 +281,7 @@ def _read_password(user_name: str) -> str | bytes:
             raise typer.BadParameter("standard input must contain only the password, on one line")
         return password
     try:
-        entered_password = getpass(f"Password for {escape_controls(user_name)}: ")
+        entered_password = getpass(f"Password for {escape_for_terminal(escape_controls(user_name))}: ")
         repeated_password = getpass("Repeat the password: ")
     except (EOFError, UnicodeError):
         raise typer.BadParameter("cannot read a password from the terminal") from None

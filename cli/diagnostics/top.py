@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypedDict, cast
 
 import typer
 
+from danube_raft.node.system.terminal import redraw
+
 from ..options import Settings, count_option, with_settings
 from ..output import (
     Format,
@@ -244,7 +246,7 @@ def top(
                 break
             width, height = shutil.get_terminal_size()
             lines = format_load(load, limit or max(1, (height - 9) // 3))
-            print_line(CLEAR_SCREEN + "\n".join(truncate(width, text) for text in lines))
+            redraw(sys.stdout, CLEAR_SCREEN, "".join(f"{truncate(width, text)}\n" for text in lines))
             survey = surveyor.collect()
 
         if output_format is Format.JSON:

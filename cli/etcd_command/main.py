@@ -21,6 +21,7 @@ from danube_raft.errors import ConfigInvalid, Fatal, RemovedFromCluster
 from danube_raft.node.system import logs
 from danube_raft.node.system.garbage_collection import defer_garbage_collection
 from danube_raft.node.system.inherited import reset_inherited_state
+from danube_raft.node.system.terminal import escape_for_terminal, protect_terminals
 
 from .config_file import read_options_file
 from .options import (
@@ -48,6 +49,7 @@ log = logging.getLogger("danube_raft.etcd_command")
 
 def main() -> None:
     """Run the command and exit."""
+    protect_terminals()
     reset_inherited_state()
     defer_garbage_collection()
     raise SystemExit(_run(sys.argv[1:]))
@@ -155,7 +157,7 @@ def read_options(arguments: Sequence[str]) -> EtcdOptions:
 def _print_text(text: str) -> int:
     # The reader of a pipe may have read enough, as `head` does.
     with suppress(BrokenPipeError), open(1, "w", closefd=False) as stdout:
-        stdout.write(f"{text}\n")
+        stdout.write(f"{escape_for_terminal(text) if stdout.isatty() else text}\n")
     return 0
 
 

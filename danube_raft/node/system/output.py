@@ -32,6 +32,7 @@ from contextlib import suppress
 from typing import Any, TextIO
 
 from danube_raft.node.system.clocks import Instant
+from danube_raft.node.system.terminal import escape_for_terminal
 from danube_raft.wire.status import DroppedLogLines
 
 PIPE_BYTES = 1 << 20
@@ -86,6 +87,7 @@ class OutputRelay:
 
     def __init__(self, target: TextIO, describe_drops: Callable[[int], str] = lambda _: "") -> None:
         self._target_fd = target.fileno()
+        self._terminal_encoding = target.encoding if os.isatty(self._target_fd) else None
         self.fd = self._target_fd
         self.drop_counter_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._describe_drops = describe_drops
@@ -139,6 +141,8 @@ class OutputRelay:
 
     def _write(self, data: bytes) -> bool:
         """Write to the target, however long that takes. Returns False if it fails, as after its reader has exited."""
+        if encoding := self._terminal_encoding:
+            data = escape_for_terminal(data.decode(encoding, "backslashreplace")).encode(encoding)
         while data:
             try:
                 data = data[os.write(self._target_fd, data) :]
