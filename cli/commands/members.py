@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from danube_raft.errors import DanubeRaftError
+from danube_raft.errors import DanubeRaftError, NoLeader
 
 from ..options import Settings, with_settings
 from ..output import Format, column_headers, escape_controls, show, show_result, warn
@@ -34,6 +34,8 @@ MEMBERSHIP_CHANGE_TIMEOUT = "10m"
 """Long, because a new node must first receive all data."""
 REQUEST_TIMEOUT_MS = 5_000
 """A command fails if no node responds for this long, regardless of the timeout of the change."""
+SURVEY_TIMEOUT_MS = 1_000
+"""Time to wait for each member after a change has failed for lack of a leader."""
 NO_RESPONSE_WARNING_MS = 3_000
 """How long `members add` waits for the first response of a node before it lists the likely causes."""
 NO_RESPONSE_WARNING = (
@@ -164,10 +166,25 @@ def _run_membership_change(
     except KeyboardInterrupt:
         warn("the cluster may still complete the change; run the same command again to wait for it")
         raise
+    except NoLeader as error:
+        if explanation := _explain_missing_quorum(settings):
+            raise NoLeader(f"cannot change the membership without a quorum: {explanation}", error.details) from None
+        raise
 
     node_fields = {name: response[name] for name in ("raft_addr", "node_id")}
     outcome = escape_controls(f"{_format_node(response)} {outcome_template.format(**response)}")
     show_result(settings.format(), node_fields, outcome)
+
+
+def _explain_missing_quorum(settings: Settings) -> str:
+    """Query the members to distinguish a quorum loss from an election. Empty unless too few voters respond."""
+    from ..diagnostics.availability import explain_missing_quorum
+    from ..diagnostics.survey import Surveyor
+
+    timeout_ms = min(settings.timeout_ms, SURVEY_TIMEOUT_MS)
+    with suppress(DanubeRaftError), replace(settings, timeout_ms=timeout_ms).store() as store:
+        return explain_missing_quorum(Surveyor(store, settings.endpoints, diagnostics=False).collect())
+    return ""
 
 
 @contextmanager

@@ -6,8 +6,8 @@
   is stopped.
 - A member without a client address is queried over a peer link. If that fails, the link may be at fault, so the member
   counts as down only if its Raft port refuses connections.
-- No survey can show that a node is lost permanently, so none of these checks advises `node recover` or the
-  removal of a member.
+- No survey can show that a node is lost permanently, so no check advises the removal of a member. `node recover` is
+  named only while a quorum of the voters is missing, after the steps that lose nothing, and with its condition.
 """
 
 from __future__ import annotations
@@ -39,6 +39,11 @@ _TUNNEL_ADVICE = f"unless you connect through a tunnel or from outside its netwo
 _VOLUME_ADVICE = "check whether its data volume is mounted and data_dir is correct"
 _SEED_ADVICE = "If the addresses of all nodes have changed, update seed_nodes on each node and restart it"
 _SNAPSHOT_ADVICE = "To save the data of a running node, use `danube-raft snapshot save FILE --consistency stale`"
+_RESTART_ADVICE = "start the voters that are down, or repair the network between the hosts"
+_LAST_RESORT_ADVICE = (
+    "Only if the missing voters are permanently lost, use `danube-raft node recover`, which can lose acknowledged "
+    "writes: see docs/operate/recover.md"
+)
 _NO_PORT_ADVICE = "start the node if it is stopped; its log shows why it exited or is restarting"
 _HUNG_DISK_ADVICE = (
     "check its disk. Do not restart the node, because it continues when the disk responds; if the disk does not, "
@@ -211,7 +216,7 @@ def _advise_on_quorum(survey: Survey) -> str:
     if _are_all_voters_running(survey):
         advice = "if this lasts for more than a few seconds, check the network between the Raft ports"
     else:
-        advice = "start the voters that are down, or repair the network between the hosts"
+        advice = _RESTART_ADVICE
     if any(node.condition.has(LOST_FILE) for node in survey.nodes):
         # The advice on seeds includes a restart, which would discard that node's data.
         return "; ".join(filter(None, (disk_advice, advice)))
@@ -337,6 +342,39 @@ def _is_healthy_voter(node: SurveyedNode, survey: Survey) -> bool | None:
     return None
 
 
+def _count_present_voters(survey: Survey) -> int:
+    """Count the voters that are known to run, even if they cannot serve at the moment."""
+    return sum(
+        bool(node.status)
+        or node.is_waiting_for_disk
+        or node.is_out_of_memory
+        or node.is_at_connection_limit
+        or node.completes_handshakes
+        for node in survey.voters
+    )
+
+
+def _may_need_recovery(survey: Survey) -> bool:
+    """Whether the voters that are known to run are too few to elect a leader."""
+    if survey.leader_name or not survey.nodes_with_state or not survey.voters:
+        return False
+    if any(node.condition.has(LOST_FILE) for node in survey.nodes):
+        # A recovery starts by stopping the nodes, which would discard that node's data.
+        return False
+    return _count_present_voters(survey) <= len(survey.voters) // 2
+
+
+def explain_missing_quorum(survey: Survey) -> str:
+    """Explain why waiting does not end a lack of a leader, with the remedies; empty if an election may end it."""
+    if not _may_need_recovery(survey):
+        return ""
+    voter_count = len(survey.voters)
+    return (
+        f"{_count_present_voters(survey)} of {voter_count} voters respond (quorum is {voter_count // 2 + 1}). "
+        f"First {_RESTART_ADVICE}. {_LAST_RESORT_ADVICE}"
+    )
+
+
 def _diagnose_quorum_loss(
     survey: Survey, health_text: str, unknown_voter_count: int, is_quorum_possible: bool
 ) -> Finding:
@@ -352,8 +390,12 @@ def _diagnose_quorum_loss(
         advice = (
             "keep the nodes that have data running, and save it with `danube-raft snapshot save FILE --consistency "
             f"stale --endpoints {endpoint}`. Then restart the empty nodes on their own "
-            "volumes. If those volumes are lost, see docs/operate/recover.md"
+            "volumes"
         )
+        if not _may_need_recovery(survey):
+            advice += ". If those volumes are lost, see docs/operate/recover.md"
+    if _may_need_recovery(survey):
+        advice += f". {_LAST_RESORT_ADVICE}"
 
     if not is_quorum_possible:
         # A voter that lags or has a slow disk is not healthy, but may still acknowledge entries.

@@ -8,6 +8,7 @@ from danube_raft import errors
 from danube_raft.client.core import operation
 from danube_raft.wire.client import ARGS
 from tests.support.client.fake_node import MEMBER, FakeNode
+from tests.support.nodes.real_cluster import RealCluster
 
 
 @pytest.fixture(autouse=True)
@@ -151,3 +152,19 @@ def test_options_of_members_command_apply_to_its_subcommand(run, node):
     result = run("members", "--endpoints", node.endpoint, "-o", "json", "promote", "h:1")
     assert result.json["node_id"] == 3
     assert node.requests_for("members") == [], "the member list was not requested"
+
+
+def test_remove_after_quorum_loss_names_recovery_last(run, tmp_path, monkeypatch):
+    with RealCluster(tmp_path) as cluster:
+        cluster.await_converged()
+        survivor, *lost_nodes = cluster.nodes
+        monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", survivor.endpoint)
+        for node in lost_nodes:
+            node.kill_supervisor()
+        cluster.until(lambda: cluster.await_status(survivor)["leader_id"] == 0, "the survivor to have no leader")
+        result = run("members", "remove", lost_nodes[0].raft_endpoint, "--timeout", "1s")
+    assert result.code == 4
+    assert result.err.startswith("error: NoLeader: cannot change the membership without a quorum: 1 of 3 voters")
+    assert (
+        result.err.index("start the voters") < result.err.index("permanently lost") < result.err.index("node recover")
+    )

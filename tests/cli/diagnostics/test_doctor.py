@@ -11,6 +11,7 @@ import pytest
 from danube_raft import MetadataStore
 from danube_raft.errors import NoConnection
 from danube_raft_cli.diagnostics import availability, checks, top
+from danube_raft_cli.diagnostics.availability import explain_missing_quorum
 from danube_raft_cli.diagnostics.legacy_texts import add_missing_codes
 from danube_raft_cli.diagnostics.survey import (
     CONNECTION_REFUSED,
@@ -429,7 +430,8 @@ def make_unresponsive(node, port_state=CONNECTION_REFUSED, raft_port="", reachab
 
 def assert_no_destructive_advice(survey):
     for finding in checks.run_checks(survey):
-        assert not re.search(r"recover|remove|delete|move the data|compact", f"{finding.text} {finding.step}"), finding
+        step = finding.step.partition("Only if the missing voters are permanently lost")[0]
+        assert not re.search(r"recover|remove|delete|move the data|compact", f"{finding.text} {step}"), finding
 
 
 @pytest.mark.parametrize("port_state", [CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, DNS_LOOKUP_FAILED])
@@ -663,3 +665,26 @@ def test_exhausted_watches_are_a_problem_that_names_the_user(healthy_survey):
     healthy_survey.nodes[1].diagnostics |= {"watch_memory_bytes": 200 << 20, "watches_exhausted_by": "user a"}
     (finding,) = problems_and_warnings(healthy_survey)
     assert (finding.level, "user a has the most" in finding.text) == (checks.PROBLEM, True)
+
+
+@pytest.mark.parametrize("port_state", [CONNECTION_REFUSED, UNREACHABLE])
+@pytest.mark.parametrize(
+    ("missing_count", "survivor_status", "names_recovery"),
+    [(0, {}, False), (1, {}, False), (2, {}, True), (2, {"lost_file": "log"}, False), (2, {"leader_id": 2}, False)],
+)
+def test_recovery_is_named_last_and_only_without_quorum(
+    healthy_survey, port_state, missing_count, survivor_status, names_recovery
+):
+    for node in healthy_survey.nodes:
+        node.status |= {"role": "follower", "leader_id": 0}
+        node.member["reachable"] = None
+    healthy_survey.nodes[0].status |= survivor_status
+    for node in healthy_survey.nodes[1 : 1 + missing_count]:
+        make_unresponsive(node, port_state, raft_port=port_state)
+    advice = " ".join(finding.step for finding in checks.run_checks(healthy_survey))
+    for text in (advice, explain_missing_quorum(healthy_survey)):
+        assert text.count("node recover") == names_recovery
+        if names_recovery:
+            assert re.search(
+                r"start the voters that are down.*Only if .* permanently lost, use `danube-raft node", text
+            )
