@@ -38,7 +38,7 @@ def export(
     """Export keys in etcdctl's JSON format.
 
     \b
-      danube-raft export > keys.json
+      (umask 077 && danube-raft export > keys.part) && mv keys.part keys.json
       danube-raft export /topics/ | danube-raft import - --endpoints other1:7750
       danube-raft export /topics/ --revision 4711
       danube-raft export /topics/ --from backup.snap

@@ -67,7 +67,7 @@ def save(
 
     \b
       danube-raft snapshot save backup.snap
-      danube-raft snapshot save - | gzip > backup.snap.gz
+      danube-raft snapshot save b.part && gzip -f b.part && mv b.part.gz b.snap.gz
       danube-raft snapshot save s3://bucket/prefix --recipients-file recipients.txt
 
     The snapshot contains every write that was acknowledged before the command started, unless you pass --consistency

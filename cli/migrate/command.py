@@ -74,8 +74,8 @@ def import_(
     Existing keys are overwritten.
 
     \b
-      etcdctl get --prefix "" --write-out json > etcd.json
-      danube-raft import etcd.json --lease-ttl 5m
+      (umask 077 && etcdctl get --prefix "" --write-out json > etcd.part) &&
+      mv etcd.part etcd.json && danube-raft import etcd.json --lease-ttl 5m
       danube-raft import --from-etcd etcd1:2379 --follow
 
     Reports skipped keys. Exits with code 1 if keys cannot be imported or are missing from the file.

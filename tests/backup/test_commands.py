@@ -262,6 +262,7 @@ def test_checksum_without_identity_matches_guide_download(s3, run, key_files, tm
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=environment, check=True, timeout=120)
     assert (tmp_path / name).read_bytes() == data
+    assert (tmp_path / name).stat().st_mode & 0o077 == 0
 
 
 @pytest.mark.parametrize("target", ["S3:/bucket/prefix", "s3:bucket"])
