@@ -11,7 +11,9 @@ import base64
 import re
 import socket
 import ssl
+import time
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
@@ -66,7 +68,8 @@ class Server(NamedTuple):
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
         if isinstance(error, ssl.SSLCertVerificationError):
             return EtcdRequestError(
-                f"cannot verify the certificate of {self}: {error.verify_message}; check the address and ETCDCTL_CACERT"
+                f"cannot verify the certificate of {self}: {error.verify_message}; check the address, and that "
+                "ETCDCTL_CACERT has its CA, which must not have expired"
             )
         if "WRONG_VERSION_NUMBER" in reason or "RECORD_LAYER_FAILURE" in reason:
             return EtcdRequestError(f"{self} does not use TLS; use http://{self}")
@@ -104,12 +107,14 @@ def parse_server(address: str, environment: Mapping[str, str]) -> Server:
 
 
 def _create_tls_context(environment: Mapping[str, str]) -> ssl.SSLContext:
+    from danube_raft.config.tls.pem_files import load_pem_files
     from danube_raft.wire.key_file_access import describe_read_error
 
+    ca_file = environment.get("ETCDCTL_CACERT")
     try:
-        context = ssl.create_default_context(cafile=environment.get("ETCDCTL_CACERT") or None)
+        context = _trust_ca_file(ca_file) if ca_file else ssl.create_default_context()
         if certificate := environment.get("ETCDCTL_CERT"):
-            context.load_cert_chain(certificate, environment.get("ETCDCTL_KEY") or None)
+            load_pem_files(context.load_cert_chain, certificate, environment.get("ETCDCTL_KEY") or certificate)
     except OSError as error:
         variable_names = "ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY"
         cause = describe_read_error(error, *(environment.get(f"ETCDCTL_{name}", "") for name in ("CERT", "KEY")))
@@ -117,6 +122,21 @@ def _create_tls_context(environment: Mapping[str, str]) -> ssl.SSLContext:
     # Like etcdctl, accept a CA without a key usage, which Python 3.13 rejects by default, and an intermediate CA.
     context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
     return context
+
+
+def _trust_ca_file(path: str) -> ssl.SSLContext:
+    """Return a context without the file's expired CAs, which OpenSSL would prefer to their renewals in a chain."""
+    from danube_raft.config.tls import x509
+    from danube_raft.config.tls.pem_files import load_pem_files
+    from danube_raft.config.tls.tls_context import find_inactive_cas
+
+    context = load_pem_files(lambda file: ssl.create_default_context(cafile=file), path)
+    # A pipe cannot be read again.
+    pem = Path(path).read_bytes() if Path(path).is_file() else b""
+    cas = x509.parse_certificates(x509.split_pem(pem))
+    inactive_cas = find_inactive_cas(path, pem, cas, time.time())
+    active_pem = "".join(ssl.DER_cert_to_PEM_cert(ca.der) for ca in cas if ca not in inactive_cas)
+    return ssl.create_default_context(cadata=active_pem) if inactive_cas and active_pem else context
 
 
 def decode_bytes_field(field: bytes | str) -> bytes:

@@ -12,6 +12,7 @@ import pytest
 
 from danube_raft import Node
 from danube_raft.config import Config
+from danube_raft.config.tls.pem_files import load_pem_files
 from danube_raft.config.tls.tls_context import create_lenient_client
 from danube_raft.errors import ConfigInvalid
 from danube_raft.etcd.api.tls import Certificates
@@ -36,6 +37,9 @@ pytestmark = pytest.mark.needs_tools
 COMMON_KINDS = (
     "second CA of a subject",
     "third CA of a subject",
+    "empty line after every line",
+    "renewal of an expired intermediate",
+    "expired CA beside its successor",
     "subject of the CA",
     "no digitalSignature",
     "RSA-1024",
@@ -88,7 +92,7 @@ async def is_admitted_by_port(certificates, files):
 
     def connect():
         context = create_lenient_client()
-        context.load_cert_chain(*files[:2])
+        load_pem_files(context.load_cert_chain, *files[:2])
         with suppress(OSError), socket.create_connection(address, WAIT_S) as tcp, context.wrap_socket(tcp) as tls:
             return tls.recv(1) == b"!"
         return False

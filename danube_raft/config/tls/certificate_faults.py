@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ssl
+import time
+from datetime import UTC, datetime
 
 from danube_raft.config.tls import x509
 
@@ -77,7 +79,33 @@ def describe_rejected_chain(
             f"the CA of that name in {ca_setting} has another key, key ID or serial number than the certificate "
             "expects, so add the CA certificate that issued it, or reissue it"
         )
-    return f"{cause} (subject {x509.format_name(leaf.subject)}, issuer {x509.format_name(leaf.issuer)}); {remedy}"
+    return f"{cause} {_format_names(leaf)}; {remedy}"
+
+
+def describe_inactive_issuer(leaf: x509.Certificate, ca: x509.Certificate, ca_setting: str) -> tuple[int, str]:
+    """Return OpenSSL's code and the text for a certificate whose CA has expired or is not yet valid."""
+    assert ca.validity is not None
+    if time.time() < ca.validity.start:
+        code, cause = NOT_YET_VALID_CODE, "certificate is not yet valid"
+        ca_state = f"is valid from {_format_time(ca.validity.start)}"
+        remedy = _REMEDY_BY_CODE[code]
+    else:
+        code, cause = EXPIRED_CODE, "certificate has expired"
+        ca_state = f"expired on {_format_time(ca.validity.stop)}"
+        remedy = "renew that CA with the same key, or reissue the certificate with a valid CA"
+
+    if ca == leaf:
+        return code, f"{cause} {_format_names(leaf)}; {_REMEDY_BY_CODE[code]}"
+    reason = f"its CA {x509.format_name(ca.subject)} in {ca_setting} {ca_state}"
+    return code, f"{cause} {_format_names(leaf)}, because {reason}; {remedy}"
+
+
+def _format_names(certificate: x509.Certificate) -> str:
+    return f"(subject {x509.format_name(certificate.subject)}, issuer {x509.format_name(certificate.issuer)})"
+
+
+def _format_time(unix_s: int) -> str:
+    return f"{datetime.fromtimestamp(unix_s, UTC):%Y-%m-%d %H:%M} UTC"
 
 
 def names_trusted_issuer(chain: tuple[x509.Certificate, ...], cas: tuple[x509.Certificate, ...]) -> bool:

@@ -1,24 +1,35 @@
 """The TLS context of the etcd port and of key delivery: its certificate, its CAs, and the text of a rejection.
 
-Only OpenSSL verifies a chain. This module adds two things that the `ssl` module lacks, and both need the chain
+Only OpenSSL verifies a chain. This module adds three things that the `ssl` module lacks, and they need the chain
 that the other end presents, which is read from the handshake just before OpenSSL verifies it:
 
 - A rejection names the certificate and the remedy.
 - If several CAs have one subject, etcd tries each, but OpenSSL only the first unless the certificate has an authority
   key ID. Such CAs are therefore held back until the chain has arrived, and the CA that verifies it is then loaded.
   A held-back CA is in the CA file, so no choice can make the context trust more than that file.
+- OpenSSL prefers a CA in the file to one in the chain, even if only the latter is valid, whereas etcd tries both. A CA
+  that has expired or is not yet valid is therefore *inactive*: it is not loaded, and only explains a rejection.
 """
 
 from __future__ import annotations
 
 import ssl
+import time
+from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from danube_raft.config.settings import Config
 from danube_raft.config.tls import x509
-from danube_raft.config.tls.certificate_faults import UNKNOWN_ISSUER_CODES, describe_load_error, describe_rejected_chain
+from danube_raft.config.tls.certificate_faults import (
+    UNKNOWN_ISSUER_CODES,
+    describe_inactive_issuer,
+    describe_load_error,
+    describe_rejected_chain,
+)
+from danube_raft.config.tls.pem_files import load_pem_files
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.key_file_access import describe_read_error
 
@@ -32,6 +43,8 @@ _CERTIFICATE_MESSAGE = 11
 _SERVER_HELLO = b"\x03\x03" + bytes(33) + bytes.fromhex("c02f 00 0005 ff01000100")
 """TLS 1.2, no session ID, ECDHE-RSA-AES128-GCM-SHA256, no compression, and secure renegotiation (RFC 5746)."""
 _OP_NO_RX_CERTIFICATE_COMPRESSION = 1 << 34 if ssl.OPENSSL_VERSION_INFO >= (3, 2) else 0
+_VERIFY_NO_CHECK_TIME = 0x200000
+_ANY_TIME_FLAGS = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN | _VERIFY_NO_CHECK_TIME
 
 
 class _Session(ssl.SSLObject):
@@ -43,9 +56,7 @@ class _Session(ssl.SSLObject):
             super().do_handshake()
         except ssl.SSLCertVerificationError as error:
             context: Any = self.context
-            error.verify_message = describe_rejected_chain(
-                error, self._presented_chain, context.cas, context.ca_setting, is_client=self.server_side
-            )
+            context.explain_rejection(error, self._presented_chain)
             raise
         finally:
             # The callback would otherwise run for every record of the connection.
@@ -60,6 +71,7 @@ class _Session(ssl.SSLObject):
         if (direction, record, message) == ("read", _HANDSHAKE_RECORD, _CERTIFICATE_MESSAGE):
             self._presented_chain = _split_certificate_message(data, version == ssl.TLSVersion.TLSv1_3)
             context: Any = self.context
+            context.load_activated_cas()
             context.load_held_back_cas(self._presented_chain)
 
 
@@ -70,6 +82,8 @@ class TlsContext(ssl.SSLContext):
     ca_setting = ""
     cas: tuple[x509.Certificate, ...] = ()
     held_back_cas: tuple[x509.Certificate, ...] = ()
+    _inactive_cas: tuple[x509.Certificate, ...] = ()
+    _loaded_at_s = 0.0
 
     def load_certificate(self, config: Config, prefix: str) -> None:
         """Load the files in the settings PREFIX_cert_file and PREFIX_key_file. Raises ConfigInvalid."""
@@ -77,7 +91,7 @@ class TlsContext(ssl.SSLContext):
         key = getattr(config, f"{prefix}_key_file")
         try:
             # Without a password, OpenSSL would prompt for one.
-            self.load_cert_chain(certificate, key or None, password="")
+            load_pem_files(partial(self.load_cert_chain, password=""), certificate, key or certificate)
         except (OSError, ValueError) as error:
             cause = describe_load_error(error, "" if key else f"{prefix}_key_file")
             if isinstance(error, PermissionError):
@@ -97,26 +111,42 @@ class TlsContext(ssl.SSLContext):
             return
 
         try:
-            pem = Path(path).read_bytes()
-            self.cas = x509.parse_certificates(x509.split_pem(pem))
-            # OpenSSL's own format can distrust a CA, so it must load such a file itself.
-            is_fully_parsed = len(self.cas) == pem.count(b"CERTIFICATE-----") / 2
-            if is_fully_parsed and b"BEGIN TRUSTED" not in pem:
-                self.held_back_cas = _find_cas_with_shared_subject(self.cas)
-            if not self.held_back_cas:
-                self.load_verify_locations(path)
-                return
-
-            for ca in self.cas:
-                context = ssl.SSLContext(self.protocol) if ca in self.held_back_cas else self
-                context.load_verify_locations(cadata=ca.der)
+            self._load_ca_file(path)
         except (OSError, ValueError) as error:
             raise ConfigInvalid(
                 f"{ca_setting} = {path!r} cannot be used: {error}; it must hold complete certificates in PEM format"
             ) from None
 
+    def _load_ca_file(self, path: str) -> None:
+        pem = Path(path).read_bytes()
+        self.cas = x509.parse_certificates(x509.split_pem(pem))
+        self._loaded_at_s = time.time()
+        self._inactive_cas = find_inactive_cas(path, pem, self.cas, self._loaded_at_s)
+        active_cas = tuple(ca for ca in self.cas if ca not in self._inactive_cas)
+
+        # OpenSSL's own format can distrust a CA, so it must load such a file itself.
+        is_fully_parsed = len(self.cas) == pem.count(b"CERTIFICATE-----") / 2
+        if is_fully_parsed and b"BEGIN TRUSTED" not in pem:
+            self.held_back_cas = tuple(ca for ca in _find_cas_with_shared_subject(self.cas) if ca in active_cas)
+        if not self.held_back_cas and not self._inactive_cas:
+            load_pem_files(self.load_verify_locations, path)
+            return
+
+        # A corrupt CA must be an error now, not during a handshake.
+        _load_cas(ssl.SSLContext(self.protocol), self.held_back_cas)
+        _load_cas(self, (ca for ca in active_cas if ca not in self.held_back_cas))
+
+    def is_outdated(self) -> bool:
+        """Whether a CA has expired or has become valid since the CA file was loaded."""
+        now_s = time.time()
+        return any(ca.is_valid_at(now_s) != ca.is_valid_at(self._loaded_at_s) for ca in self.cas)
+
+    def load_activated_cas(self) -> None:
+        """Load the inactive CAs that have become valid, so that their clients need not wait for a new context."""
+        _load_cas(self, (ca for ca in self._inactive_cas if ca.is_valid_at(time.time())))
+
     def load_held_back_cas(self, chain: tuple[bytes, ...]) -> None:
-        """Load the held-back CA that verifies `chain`, or else the CA that best explains its rejection."""
+        """Load the held-back CA that verifies `chain`, or else the CAs that explain its rejection."""
         if not self.held_back_cas:
             return
         names = {name for link in x509.parse_certificates(chain) for name in (link.subject, link.issuer)}
@@ -124,27 +154,85 @@ class TlsContext(ssl.SSLContext):
 
         issuers = []
         for ca in sorted(candidates, key=lambda ca: ca.der not in chain):
-            error_code = self._try_ca(ca, chain)
+            error_code = _try_ca(ca, chain, self.protocol, self.verify_flags)
             if not error_code:
                 issuers = [ca]
                 break
             if error_code not in UNKNOWN_ISSUER_CODES:
                 issuers.append(ca)
-        self.load_verify_locations(cadata=b"".join(ca.der for ca in issuers or candidates))
+        _load_cas(self, issuers)
 
-    def _try_ca(self, ca: x509.Certificate, chain: tuple[bytes, ...]) -> int:
-        """Return OpenSSL's error code for `chain` with only this CA, or 0."""
-        context = ssl.SSLContext(self.protocol)
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_REQUIRED
-        context.verify_flags = self.verify_flags
-        context.load_verify_locations(cadata=ca.der)
-        try:
-            context.set_ciphers(f"ECDHE:{ANONYMOUS_CIPHERS}")
-            present_chain(context, chain)
-        except ssl.SSLError as error:
-            return getattr(error, "verify_code", 0)
-        return 0
+    def explain_rejection(self, error: ssl.SSLCertVerificationError, chain: tuple[bytes, ...]) -> None:
+        """Put the subject, the cause and the remedy into `error`."""
+        if self._inactive_cas and error.verify_code in UNKNOWN_ISSUER_CODES:
+            links = x509.parse_certificates(chain)
+            for ca in self._inactive_cas:
+                is_named = ca in links or any(link.names_issuer(ca) for link in links)
+                if is_named and _try_ca(ca, chain, self.protocol, _ANY_TIME_FLAGS) not in UNKNOWN_ISSUER_CODES:
+                    error.verify_code, error.verify_message = describe_inactive_issuer(links[0], ca, self.ca_setting)
+                    return
+
+        is_client = self.protocol == ssl.PROTOCOL_TLS_SERVER
+        error.verify_message = describe_rejected_chain(error, chain, self.cas, self.ca_setting, is_client=is_client)
+
+
+def find_inactive_cas(
+    path: str, pem: bytes, cas: tuple[x509.Certificate, ...], now_s: float
+) -> tuple[x509.Certificate, ...]:
+    """Return the `cas` that have expired or are not yet valid, given their file and its content. Raises OSError.
+
+    The result is empty unless OpenSSL finds the same CAs in the file, so the caller can load the others one by one.
+    """
+    inactive_cas = tuple(ca for ca in cas if not ca.is_valid_at(now_s))
+    if not inactive_cas or b"BEGIN TRUSTED" in pem:
+        return ()
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    with suppress(ssl.SSLError):
+        load_pem_files(context.load_verify_locations, path)
+    return inactive_cas if context.cert_store_stats()["x509"] == len({ca.der for ca in cas}) else ()
+
+
+def issuer_expiry(chain_pem: bytes, ca_pem: bytes) -> int | None:
+    """Return until when a CA of a bundle vouches for a chain, as Unix time; None if the bundle is empty.
+
+    Each CA is a trust anchor, so one valid issuer suffices. If the bundle has no issuer, any of its CAs may be in use.
+    """
+    chain = x509.split_pem(chain_pem)
+    links = x509.parse_certificates(chain)
+    cas = x509.parse_certificates(x509.split_pem(ca_pem))
+    named_cas = [ca for ca in cas if any(link.names_issuer(ca) for link in links)]
+    # Without key IDs, only the signature distinguishes the CAs of one name.
+    issuers = [ca for ca in named_cas if len(named_cas) == 1 or _is_issuer(ca, chain)]
+    return max(x509.list_expiries(issuers or named_cas or cas), default=None)
+
+
+def _is_issuer(ca: x509.Certificate, chain: tuple[bytes, ...]) -> bool:
+    """Whether `ca` verifies `chain` for a server or for a client, regardless of all dates."""
+    protocols = (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)
+    with suppress(ssl.SSLError):
+        return any(_try_ca(ca, chain, protocol, _ANY_TIME_FLAGS) == 0 for protocol in protocols)
+    return False
+
+
+def _try_ca(ca: x509.Certificate, chain: tuple[bytes, ...], protocol: int, verify_flags: int) -> int:
+    """Return OpenSSL's error code for `chain` with only this CA, or 0. Raises SSLError if the CA is corrupt."""
+    context = ssl.SSLContext(protocol)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags = ssl.VerifyFlags(verify_flags)
+    _load_cas(context, [ca])
+    try:
+        context.set_ciphers(f"ECDHE:{ANONYMOUS_CIPHERS}")
+        present_chain(context, chain)
+    except ssl.SSLError as error:
+        return getattr(error, "verify_code", 0)
+    return 0
+
+
+def _load_cas(context: ssl.SSLContext, cas: Iterable[x509.Certificate]) -> None:
+    for ca in cas:
+        context.load_verify_locations(cadata=ssl.DER_cert_to_PEM_cert(ca.der))
 
 
 def read_revoked_serials(config: Config, crl_setting: str) -> frozenset[int]:

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from danube_raft.config.addresses import normalize_host
+from danube_raft.config.tls.pem_files import normalize_pem
 
 _INTEGER_TAG = 0x02
 _SEQUENCE_TAG = 0x30
@@ -61,11 +62,12 @@ def split_der(der: bytes) -> list[DerElement]:
 
 
 class Certificate(NamedTuple):
-    """The fields of a certificate, still encoded. The `ssl` module decodes only verified certificates and CAs."""
+    """The fields of a certificate, mostly encoded. The `ssl` module decodes only verified certificates and CAs."""
 
     der: bytes
     issuer: bytes
-    validity: bytes
+    validity: range | None
+    """The seconds of Unix time in which it is valid; None if the dates are malformed."""
     subject: bytes
     public_key: bytes
     extension_by_oid: dict[bytes, bytes]
@@ -73,6 +75,10 @@ class Certificate(NamedTuple):
     @property
     def has_authority_key_id(self) -> bool:
         return _AUTHORITY_KEY_ID_OID in self.extension_by_oid
+
+    def is_valid_at(self, unix_s: float) -> bool:
+        """Malformed dates count as valid, which leaves the decision to OpenSSL."""
+        return self.validity is None or int(unix_s) in self.validity
 
     def names_issuer(self, ca: Certificate) -> bool:
         """Whether the issuer matches `ca` by name, and also by key ID if both certificates have one."""
@@ -105,7 +111,7 @@ class Certificate(NamedTuple):
 def split_pem(pem: bytes) -> tuple[bytes, ...]:
     """Return the certificates in a PEM file in DER format, without those that are not valid Base64."""
     certificates = []
-    for body in _PEM_CERTIFICATE_PATTERN.findall(pem):
+    for body in _PEM_CERTIFICATE_PATTERN.findall(normalize_pem(pem)):
         with contextlib.suppress(ValueError):
             certificates.append(base64.b64decode(body))
     return tuple(certificates)
@@ -133,7 +139,22 @@ def _parse_certificate(der: bytes) -> Certificate:
         for extension in split_der(split_der(content)[0].content):
             oid, *_, value = split_der(extension.content)
             extension_by_oid[oid.content] = value.content
-    return Certificate(der, issuer, validity, subject, public_key, extension_by_oid)
+    return Certificate(der, issuer, _parse_validity(validity), subject, public_key, extension_by_oid)
+
+
+def _parse_validity(validity: bytes) -> range | None:
+    try:
+        not_before, not_after, *_ = split_der(validity)
+        return range(_parse_time(not_before), _parse_time(not_after))
+    except ValueError:
+        return None
+
+
+def _parse_time(element: DerElement) -> int:
+    tag, time = element
+    if tag == _UTC_TIME_TAG:
+        time = (b"19" if time >= b"50" else b"20") + time
+    return int(datetime.strptime(time.decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp())
 
 
 def format_name(name: bytes) -> str:
@@ -149,34 +170,17 @@ def format_name(name: bytes) -> str:
 
 def earliest_expiry(pem: bytes) -> int | None:
     """Return the earliest expiry of the certificates in a PEM file, as Unix time; None if it has none."""
-    return min(_list_expiries(parse_certificates(split_pem(pem))), default=None)
+    return min(list_expiries(parse_certificates(split_pem(pem))), default=None)
 
 
 def latest_expiry(pem: bytes) -> int | None:
     """Return the latest expiry of the certificates in a PEM file, as Unix time; None if it has none."""
-    return max(_list_expiries(parse_certificates(split_pem(pem))), default=None)
+    return max(list_expiries(parse_certificates(split_pem(pem))), default=None)
 
 
-def issuer_expiry(chain_pem: bytes, ca_pem: bytes) -> int | None:
-    """Return until when a CA of a bundle vouches for a chain, as Unix time; None if the bundle is empty.
-
-    Each CA is a trust anchor, so one valid issuer suffices. If the bundle has no issuer, any of its CAs may be in use.
-    """
-    chain = parse_certificates(split_pem(chain_pem))
-    cas = parse_certificates(split_pem(ca_pem))
-    issuers = [ca for ca in cas if any(certificate.names_issuer(ca) for certificate in chain)]
-    return max(_list_expiries(issuers or cas), default=None)
-
-
-def _list_expiries(certificates: Iterable[Certificate]) -> list[int]:
-    expiries = []
-    for certificate in certificates:
-        with contextlib.suppress(ValueError):
-            _not_before, (tag, time), *_ = split_der(certificate.validity)
-            if tag == _UTC_TIME_TAG:
-                time = (b"19" if time >= b"50" else b"20") + time
-            expiries.append(int(datetime.strptime(time.decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp()))
-    return expiries
+def list_expiries(certificates: Iterable[Certificate]) -> list[int]:
+    """Return when each certificate expires, as Unix time."""
+    return [certificate.validity.stop for certificate in certificates if certificate.validity is not None]
 
 
 def allows_client_authentication(certificate: bytes) -> bool:
@@ -203,7 +207,7 @@ def read_common_name(certificate: Any, *, prefers_last: bool = True) -> str:
 def parse_revoked_serials(data: bytes) -> frozenset[int]:
     """Return the serial numbers in one DER revocation list, or in any number of PEM lists. Raises ValueError."""
     try:
-        pem_bodies = _PEM_CRL_PATTERN.findall(data)
+        pem_bodies = _PEM_CRL_PATTERN.findall(normalize_pem(data))
         if len(pem_bodies) != data.count(b"-----BEGIN X509 CRL-----"):
             raise ValueError("a PEM block is truncated")  # noqa: TRY301 -- gets the common message below
         lists = [base64.b64decode(body) for body in pem_bodies] or [data]

@@ -79,13 +79,14 @@ class Certificates:
         return describe_client_rejection(self._config, chain, revoked_serials)
 
     def refresh(self) -> None:
-        """Reload the files if they have changed. Blocks on the file system."""
+        """Reload the files if they have changed, or if a CA has expired or become valid. Blocks on the file system."""
         if self.context is None:
             return
         self._refresh_revoked_serials()
         try:
             contents = self._read_files()
-            if contents != self._last_file_contents and self._load(contents):
+            is_outdated = contents != self._last_file_contents or self.context.is_outdated()
+            if is_outdated and self._load(contents):
                 log.info("reloaded the certificates of the etcd port")
         except ConfigInvalid as error:
             if error.message != self.report.get("etcd_reload_error"):

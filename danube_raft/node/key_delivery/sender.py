@@ -15,7 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from danube_raft.config import Config, is_same_address
-from danube_raft.config.tls.x509 import earliest_expiry, issuer_expiry
+from danube_raft.config.tls.tls_context import issuer_expiry
+from danube_raft.config.tls.x509 import earliest_expiry
 from danube_raft.node.key_delivery.channel import ChannelFailed, NotListening, OtherProtocol, PeerChannel, run_exchange
 from danube_raft.node.key_delivery.cluster_match import describe_cluster_mismatch
 from danube_raft.node.key_delivery.listeners import ListenerKind, identify_listener

@@ -5,7 +5,7 @@ Every certificate is for 127.0.0.1, and serves as both a server's and a client's
 
 from typing import NamedTuple
 
-from tests.support.credentials.issuer import EXPIRED, issue_certificate, run_openssl
+from tests.support.credentials.issuer import EXPIRED, FUTURE, issue_certificate, run_openssl
 
 CA = {"basicConstraints": "critical,CA:TRUE", "keyUsage": "keyCertSign"}
 LEAF = {"subjectAltName": "IP:127.0.0.1", "extendedKeyUsage": "serverAuth,clientAuth", "keyUsage": "digitalSignature"}
@@ -22,6 +22,8 @@ class Kind(NamedTuple):
     leaf: dict = {}  # noqa: RUF012 -- never modified
     ca: dict = {}  # noqa: RUF012
     middle: dict | None = None
+    other_middle: dict | None = None
+    """An intermediate CA with the subject of `middle`, and by default with its key."""
     other_ca: dict | None = None
     other_ca_shares_key: bool = False
     trusted: tuple = ("ca",)
@@ -31,6 +33,8 @@ class Kind(NamedTuple):
 
 
 _TWO_CAS = {"other_ca": {}, "trusted": ("other", "ca")}
+_TWO_MIDDLES = {"middle": {}, "trusted": ("ca", "other-middle"), "chain": ("leaf", "middle")}
+_OLD_MIDDLE = {"other_middle": {"validity": EXPIRED}}
 KINDS = {
     "ordinary": Kind(),
     "no extensions but the host": Kind(leaf={"extendedKeyUsage": None, "keyUsage": None, **NO_KEY_ID}),
@@ -51,6 +55,12 @@ KINDS = {
     "PKCS#1 key": Kind(leaf={"key": "RSA-2048"}, key_format="traditional"),
     "SEC 1 key": Kind(key_format="traditional"),
     "CRLF and text around PEM": Kind(decorate=lambda pem: f"Bag Attributes\n{pem}\nend\n".replace("\n", "\r\n")),
+    "empty line after every line": Kind(**_TWO_MIDDLES, **_OLD_MIDDLE, decorate=lambda pem: pem.replace("\n", "\n\n")),
+    "renewal of an expired intermediate": Kind(**_TWO_MIDDLES, **_OLD_MIDDLE),
+    "successor of an expired intermediate": Kind(
+        leaf=NO_KEY_ID, other_middle={"validity": EXPIRED, "key": "P-256"}, **_TWO_MIDDLES
+    ),
+    "intermediate whose renewal is not yet valid": Kind(other_middle={"validity": FUTURE}, **_TWO_MIDDLES),
     "expired CA before its renewal": Kind(
         other_ca={"validity": EXPIRED}, other_ca_shares_key=True, trusted=("other", "ca")
     ),
@@ -73,12 +83,24 @@ KINDS = {
         other_ca_shares_key=True,
         trusted=("other",),
     ),
+    "successor of a valid intermediate": Kind(
+        "add the CA certificate that issued it", leaf=NO_KEY_ID, other_middle={"key": "P-256"}, **_TWO_MIDDLES
+    ),
     "SHA-1": Kind("with SHA-256", ("3.4",), leaf={"digest": "sha1"}),
     "CA without basicConstraints": Kind("", (), ca={"basicConstraints": None}),
     "CA without keyCertSign": Kind("keyCertSign", (), ca={"keyUsage": "digitalSignature"}),
     "server purpose only": Kind("extendedKeyUsage clientAuth", (), leaf={"extendedKeyUsage": "serverAuth"}),
     "unknown critical extension": Kind("without that extension", (), leaf={"1.2.3.4": "critical,ASN1:NULL"}),
     "expired, of the second CA": Kind("renew it", (), leaf={"validity": EXPIRED, **NO_KEY_ID}, **_TWO_CAS),
+    "renewed intermediate that is not sent": Kind(
+        "its CA 'CN=middle' in", (), **_TWO_MIDDLES | _OLD_MIDDLE | {"chain": ("leaf",)}
+    ),
+    "renewed intermediate of an expired CA": Kind(
+        "expired on 2021-01-01", (), ca={"validity": EXPIRED}, **_TWO_MIDDLES, **_OLD_MIDDLE
+    ),
+    "expired CA beside its successor": Kind(
+        "expired on 2021-01-01", (), leaf=NO_KEY_ID, ca={"validity": EXPIRED}, **_TWO_CAS
+    ),
     "third CA of a subject": Kind(
         "add the CA certificate that issued it", (), leaf=NO_KEY_ID, other_ca={}, trusted=("other", "another")
     ),
@@ -93,6 +115,9 @@ def create_kind(directory, kind, hosts=LEAF["subjectAltName"]):
         key = ca.key_file if kind.other_ca_shares_key else "P-256"
         issue_certificate(directory, name, subject="ca", key=key, **CA | kind.other_ca)
     issuer = ca if kind.middle is None else issue_certificate(directory, "middle", ca, **CA | kind.middle)
+    if kind.other_middle is not None:
+        arguments = CA | {"subject": "middle", "key": issuer.key_file} | kind.other_middle
+        issue_certificate(directory, "other-middle", ca, **arguments)
     leaf = issue_certificate(directory, "leaf", **LEAF | {"issuer": issuer, "subjectAltName": hosts} | kind.leaf)
     key = leaf.key_file.read_text()
     if kind.key_format == "traditional":
