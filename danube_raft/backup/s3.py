@@ -24,6 +24,7 @@ from urllib.parse import quote, urlencode
 
 from danube_raft.backup.location import NAME_PREFIX, ProgressCallback, StoredFile
 from danube_raft.backup.s3_listing import ListingFailed, Page, fetch_page
+from danube_raft.config.tls.pem_files import normalize_pem
 from danube_raft.errors import DanubeRaftError, InvalidArgument
 
 if TYPE_CHECKING:
@@ -58,6 +59,15 @@ _REMEDY_BY_CODE = {
     "AuthorizationHeaderMalformed": "check AWS_REGION",
     "RequestTimeTooSkewed": "check this host's clock",
 }
+_UNKNOWN_CA_REMEDY = (
+    "this host lacks the server's CA certificate, so install the system's CA certificates (the package "
+    "ca-certificates), or set AWS_CA_BUNDLE to a file with that CA"
+)
+_KEYLESS_CA = b"""-----BEGIN CERTIFICATE-----
+MBkwEqADAgECAgEBMAAwADAAMAAwADAAAwEA
+-----END CERTIFICATE-----
+"""
+"""A certificate whose name and public key are empty, so it can verify nothing."""
 
 
 class S3Failed(DanubeRaftError):
@@ -302,7 +312,7 @@ def _read_ca_certificates() -> bytes | None:
     """Raises InvalidArgument."""
     ca_file = os.environ.get("AWS_CA_BUNDLE")
     try:
-        return Path(ca_file).read_bytes() if ca_file else None
+        return normalize_pem(Path(ca_file).read_bytes()) if ca_file else None
     except OSError as error:
         raise InvalidArgument(f"cannot read AWS_CA_BUNDLE {ca_file}: {error.strerror}") from None
 
@@ -326,17 +336,24 @@ def _create_store(bucket: str, **config: Any) -> S3Store:
     if ca_certificates := _read_ca_certificates():
         client_options["root_certificate"] = ca_certificates
 
-    try:
+    def create(options: ClientConfig) -> S3Store:
         return S3Store(
             bucket,
-            client_options=client_options,
+            client_options=options,
             retry_config={"max_retries": MAX_RETRIES, "retry_timeout": RETRY_TIMEOUT},
             # Not every server implements DeleteObjects.
             disable_bulk_delete=True,
             **config,
         )
+
+    try:
+        with suppress(BaseError):
+            return create(client_options)
+        # obstore requires at least one CA, even for HTTP, and a host may have none. Any other error recurs.
+        return create({"root_certificate": _KEYLESS_CA, **client_options})
     except (BaseError, ValueError) as error:
-        raise InvalidArgument(f"the AWS_* environment variables are invalid: {describe_failure(str(error))}") from None
+        cause = describe_failure(str(error)).replace("`root_certificate` input", "AWS_CA_BUNDLE")
+        raise InvalidArgument(f"the AWS_* environment variables are invalid: {cause}") from None
 
 
 def _clean_variables() -> None:
@@ -376,7 +393,7 @@ def describe_failure(library_message: str) -> str:
         cause = re.sub(r"\?\S+| in [\d.]+\w?s\b.*?(?= - )", "", summary.removeprefix("Generic S3 error: "))
         if reasons:
             cause = ": ".join([cause, *filter(None, reasons[-1])])
-        remedy = ""
+        remedy = _UNKNOWN_CA_REMEDY if "UnknownIssuer" in cause else ""
 
     short_cause = " ".join(cause.split())[:MAX_CAUSE_CHARACTERS]
     return "; ".join(filter(None, (short_cause, remedy)))

@@ -1,5 +1,6 @@
 """A backup is verified before it is reported, in a directory and in a real S3 server that fails."""
 
+import os
 import random
 import ssl
 import threading
@@ -197,9 +198,26 @@ def test_missing_credentials_name_the_variables(s3, monkeypatch):
     assert requested_paths == ["/latest/api/token"]
 
 
+def hide_system_cas(monkeypatch, empty_directory):
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
+    monkeypatch.setenv("SSL_CERT_DIR", str(empty_directory))
+
+
+@pytest.mark.slow
+def test_http_endpoint_works_on_a_host_without_cas(s3, monkeypatch, tmp_path):
+    hide_system_cas(monkeypatch, tmp_path)
+    location = S3Prefix(f"s3://{BUCKET}/no-cas")
+    store_verified(location, [b"content"], NAME, TEMPORARY_NAME)
+    assert location.list_names() == [NAME]
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("_no_retries")
-def test_https_endpoint_is_trusted_only_with_its_ca(s3, monkeypatch, tmp_path):
+@pytest.mark.parametrize("has_system_cas", [True, False])
+def test_https_endpoint_is_trusted_only_with_its_ca(s3, monkeypatch, tmp_path, tmp_path_factory, has_system_cas):
+    if not has_system_cas:
+        hide_system_cas(monkeypatch, tmp_path_factory.mktemp("empty"))
+
     class EmptyBucket(BaseHTTPRequestHandler):
         def do_GET(self):
             self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Length: 19\r\n\r\n<ListBucketResult/>")
@@ -215,13 +233,13 @@ def test_https_endpoint_is_trusted_only_with_its_ca(s3, monkeypatch, tmp_path):
         server.socket = context.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=lambda: [server.handle_request() for _ in range(5)], daemon=True).start()
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://localhost:{server.server_port}")
-        with pytest.raises(S3Failed, match="InvalidCertificate: UnknownIssuer"):
+        with pytest.raises(S3Failed, match=r"InvalidCertificate: UnknownIssuer; .*ca-certificates.*AWS_CA_BUNDLE"):
             S3Prefix(f"s3://{BUCKET}").list_files()
         with pytest.raises(S3Failed, match="InvalidCertificate: UnknownIssuer"):
             S3Prefix(f"s3://{BUCKET}").has_file(NAME)
         issue(tmp_path, "other-ca", is_ca=True)
         certificates = [(tmp_path / f"{name}.pem").read_text() for name in ("other-ca", "ca")]
-        (tmp_path / "bundle.pem").write_text("".join(certificates))
+        (tmp_path / "bundle.pem").write_text("".join(certificates).replace("\n", "\n\n"))
         monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "bundle.pem"))
         assert S3Prefix(f"s3://{BUCKET}").list_files() == []
         assert not S3Prefix(f"s3://{BUCKET}").has_file(NAME)
