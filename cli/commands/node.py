@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
     from danube_raft.config import Config
     from danube_raft.node.bootstrap.surviving_state import SurvivingState
+    from danube_raft.wire.peer import NodeInfo
     from danube_raft.wire.status import NodeStatus
 
     class EndpointStatus(NodeStatus, total=False):
@@ -213,9 +214,15 @@ def recover(
         raise typer.BadParameter("--identity requires --from")
     config = _load_node_config(options)
     _warn_about_unknown_variables()
-    check_seeds(config)
-    state = None if snapshot is None else _read_snapshot(config, snapshot, identity, skip_unsupported, bump_revision)
-    _recover(config, state, yes)
+    if snapshot is None:
+        check_seeds(config)
+        _recover(config, None, yes)
+        return
+
+    # Reading the snapshot can take minutes, so the first check cannot know the backup yet.
+    sibling = check_seeds(config, backup_id=None)
+    state = _read_snapshot(config, snapshot, identity, skip_unsupported, bump_revision)
+    _recover(config, state, yes, sibling and check_seeds(config, state.backup_id))
 
 
 def _load_node_config(options: Mapping[str, Any]) -> Config:
@@ -273,7 +280,9 @@ def _read_snapshot(
     return state
 
 
-def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: str | None) -> None:
+def _recover(
+    config: Config, state: SurvivingState | None, confirmed_node_id: str | None, sibling: NodeInfo | None = None
+) -> None:
     from danube_raft.offline.recover import create_cluster, read_data_dir
     from danube_raft.offline.saved_snapshot import read_configuration
     from danube_raft.storage.data_dir import locate_store
@@ -293,7 +302,8 @@ def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: st
                 state = state or read_data_dir(directory.path, old_identity)
 
             wall_ms = time.time_ns() // 1_000_000
-            plan = plan_replacement(config, state.cluster_id, read_configuration(state.machine), wall_ms)
+            configuration = read_configuration(state.machine)
+            plan = plan_replacement(config, state.cluster_id, configuration, wall_ms, state.backup_id, sibling)
             for text in (*state.describe(), *plan.summary):
                 print_line(escape_controls(text))
             for text in state.list_clock_warnings(wall_ms):
@@ -328,6 +338,8 @@ def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: st
         "      2. unless this is a trial: on each other host, move the old data directory away and start the node. "
         "It logs the command that adds it"
     )
+    if state is not None and state.backup_id:
+        print_line("         A host that has restored the same backup joins without that command")
     print_line(
         f"before step 2, make sure that seed_nodes on EVERY host includes this node ({config.raft_address}), or the "
         "other hosts bootstrap a separate, empty cluster"

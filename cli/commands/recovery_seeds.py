@@ -1,6 +1,7 @@
 """The checks of the seed nodes and old members that keep `danube-raft node recover` from leading to two clusters.
 
-- A seed node that has a leader belongs to a cluster that needs no recovery.
+- A seed node that has a leader belongs to a cluster that needs no recovery. The exception is a cluster that was
+  restored from the same backup, and still waits for this node to join it (`node/siblings.py`).
 - Empty nodes bootstrap a cluster only if all their seed nodes are empty (`node/bootstrap/handler.py`). With the
   recovered node in their lists, they wait for it, in any start order. Without it, they bootstrap an empty cluster.
 
@@ -35,6 +36,7 @@ from danube_raft.errors import ConfigInvalid
 from danube_raft.net import lookup
 from danube_raft.node.boot import read_cluster_keys
 from danube_raft.node.key_delivery.listeners import ListenerKind, identify_listener
+from danube_raft.node.siblings import list_awaited_seeds
 from danube_raft.node.transport import peer_query
 from danube_raft.storage.cluster_key_file import read_delivered_keys
 from danube_raft.wire.address import split_host_port
@@ -44,11 +46,17 @@ from danube_raft.wire.peer import NodeInfo
 SEED_QUERY_TIMEOUT_MS = 1_000
 
 
-def check_seeds(config: Config) -> None:
-    """Raise ConfigInvalid if the seed nodes have a cluster with a leader, or could bootstrap one without this node."""
+def check_seeds(config: Config, backup_id: int | None = 0) -> NodeInfo | None:
+    """Raise ConfigInvalid if the seed nodes have a cluster with a leader, or could bootstrap one without this node.
+
+    Returns a seed that waits for a restore of `backup_id` on this node, if any. None stands for any backup.
+    """
     replies = _query_seeds(config)
+    sibling = None
     for address, seed_info in replies.items():
-        if seed_info.initialised and seed_info.leader_id:
+        if _is_awaited_by(seed_info, config, backup_id):
+            sibling = seed_info
+        elif seed_info.initialised and seed_info.leader_id:
             raise ConfigInvalid(
                 f"{address} belongs to cluster {seed_info.cluster_id}, which has a leader. To add this node to that "
                 "cluster, move its data directory away and start the node, which logs the command that adds it. To "
@@ -57,7 +65,7 @@ def check_seeds(config: Config) -> None:
             )
 
     if _is_trial_on_loopback(config):
-        return
+        return None
     seeds_by_owner = {"this host": config.seed_nodes} | {
         f"the running node {address}": info.seed_nodes for address, info in replies.items() if not info.initialised
     }
@@ -69,6 +77,19 @@ def check_seeds(config: Config) -> None:
                 f"{config.raft_address} to seed_nodes on EVERY host, and run this command again. For a trial restore "
                 "that no other node joins, remove seed_nodes instead"
             )
+    return sibling
+
+
+def _is_awaited_by(info: NodeInfo, config: Config, backup_id: int | None) -> bool:
+    """Whether the other node serves a restore of this backup, and has this node as a seed but never as a member.
+
+    A member is restored in order to reset its cluster to the backup. Joining that cluster would not do so.
+    """
+    if not (info.backup_id and info.configuration_index and backup_id in (None, info.backup_id)):
+        return False
+    configuration = unpack_configuration(info.configuration)
+    is_new_address = bool(list_awaited_seeds(configuration, [config.raft_address]))
+    return is_new_address and _includes_this_node(info.seed_nodes, config)
 
 
 class Replacement(NamedTuple):
@@ -79,11 +100,21 @@ class Replacement(NamedTuple):
     summary: list[str]
 
 
-def plan_replacement(config: Config, cluster_id: int, configuration: Configuration, wall_ms: int) -> Replacement:
+def plan_replacement(
+    config: Config,
+    cluster_id: int,
+    configuration: Configuration,
+    wall_ms: int,
+    backup_id: int = 0,
+    sibling: NodeInfo | None = None,
+) -> Replacement:
     """Return what a recovery at `wall_ms` from a state of `cluster_id`, with this configuration, replaces.
 
-    Raises ConfigInvalid if one of those clusters, or another replacement for one, may have a leader.
+    `sibling` is the result of `check_seeds`. Raises ConfigInvalid if one of those clusters, or another replacement for
+    one, may have a leader.
     """
+    if sibling is not None:
+        return _plan_join(sibling)
     own_address = normalize_address(config.raft_address)
     member_addresses = _list_member_addresses(configuration)
     if not member_addresses:
@@ -97,6 +128,8 @@ def plan_replacement(config: Config, cluster_id: int, configuration: Configurati
     is_separate = False
     responder_times_ms = []
     for address, info in _query_members(config, sorted(member_addresses - {own_address})).items():
+        if _is_awaited_by(info, config, backup_id):
+            return _plan_join(info)
         live_configuration = unpack_configuration(info.configuration) if info.configuration_index else configuration
         if {info.cluster_id, *live_configuration.replaced_cluster_ids}.isdisjoint(replaced_ids) or not info.initialised:
             continue
@@ -121,6 +154,13 @@ def plan_replacement(config: Config, cluster_id: int, configuration: Configurati
             "starting this node will stop it, and the new cluster will lack its later writes"
         )
     return Replacement(replaced_ids, 1 + max(wall_ms, configuration.recovery_ms, *responder_times_ms), summary)
+
+
+def _plan_join(sibling: NodeInfo) -> Replacement:
+    """Rank below the sibling, so that this node never stops it, even if it cannot reach it at its first start."""
+    configuration = unpack_configuration(sibling.configuration)
+    line = f"joins: cluster {sibling.cluster_id} at {sibling.raft_addr}, which was restored from the same backup"
+    return Replacement(configuration.replaced_cluster_ids, configuration.recovery_ms - 1, [line])
 
 
 def _replace_nothing(cluster_id: int, cause: str) -> Replacement:

@@ -19,6 +19,7 @@ from danube_raft.config.peer_urls import MemberUrls, has_peer_url, peer_url_addr
 from danube_raft.errors import ConfigInvalid
 from danube_raft.launch.stored_addresses import StoredAddresses
 from danube_raft.net import is_ip_address, parse_host, resolvable_host
+from danube_raft.node.siblings import list_awaited_seeds
 
 from .flags import FLAGS
 from .options import EtcdOptions
@@ -82,6 +83,9 @@ def translate_peer_urls(options: EtcdOptions, is_new_member: bool, stored: Store
     other_addresses = list(stored.other_addresses)
     if not stored.peer_urls:
         other_addresses += [url.address for url in peer_urls]
+    elif stored.restored_configuration and has_peer_url([url.text for url in listed_urls], own_address):
+        # The other restores of the backup may start after this member has restarted.
+        other_addresses += list_awaited_seeds(stored.restored_configuration, [url.address for url in peer_urls])
     seeds = [own_address]
     for address in other_addresses:
         if normalize_address(address) not in map(normalize_address, seeds):

@@ -6,7 +6,8 @@
 3. `ensure_cluster` determines the node's cluster. Once the node belongs to a cluster, the identity on disk is
    authoritative and the seeds are merely addresses to query. A new node without seeds becomes a single-node cluster: it
    picks a random cluster ID, and consensus writes the first configuration to the empty log. A new node with seeds goes
-   through the bootstrap phase (`node/bootstrap/handler.py`).
+   through the bootstrap phase (`node/bootstrap/handler.py`). A restored node first queries its seeds for another
+   restore of its backup (`node/bootstrap/restored.py`).
 4. The supervisor starts the three core processes, and restarts them when one fails.
 
 With `convert_etcd_data`, the store is in etcd's directory `member`, where etcd can no longer start
@@ -45,6 +46,7 @@ from danube_raft.errors import ConfigInvalid
 from danube_raft.net import bind_tcp_socket
 from danube_raft.node.boot import read_cluster_keys, read_node_keys
 from danube_raft.node.bootstrap.handler import Bootstrap
+from danube_raft.node.bootstrap.restored import RestoredBootstrap
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.memory_budget import apply_limit_setting, fit_settings_to_memory
 from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY
@@ -78,6 +80,7 @@ from danube_raft.storage.data_dir import NODE_ID_LIMIT, DataDir, locate_store
 from danube_raft.storage.secret_files import repair_secret_files
 from danube_raft.version import __version__, describe_interpreter
 from danube_raft.wire.credentials import ClusterKey
+from danube_raft.wire.local import KeyRecipients
 
 DATA_DIR_LOCK_WAIT_MS = 10_000
 """How long a new start waits for the lock, which the children of a killed supervisor hold until they detect its death.
@@ -179,7 +182,7 @@ def provide_cluster_keys(
     member_urls: MemberUrls,
     optional_node_count: int,
     known_keys: tuple[ClusterKey, ...],
-    list_recipients: Callable[[], tuple[str, ...] | None],
+    list_recipients: Callable[[], KeyRecipients | None],
     view: NodeView | None = None,
 ) -> Iterator[tuple[ClusterKey, ...] | None]:
     """Yield the node's cluster keys, or None if one of `stop_descriptors` became readable first. Raises Fatal.
@@ -238,8 +241,17 @@ def ensure_cluster(
     for warning in unknown_variable_warnings(os.environ):
         log.warning("%s", warning)
 
+    def run_phase(handler_class: type[Bootstrap | RestoredBootstrap]) -> bool:
+        handler = handler_class(config, data_dir, secrets.randbelow, wall_clock_ms, member_urls)
+        if view is not None:
+            view.wait_reason = lambda: handler.wait_reason
+        with bootstrap_endpoints(config, read_node_keys(cluster_keys, data_dir), member_urls) as endpoints:
+            Loop(handler, endpoints, config, stop_descriptors).run()
+        return handler.done
+
     if identity.cluster_id:
-        return True
+        may_have_siblings = has_other_seeds(config) and data_dir.read_undecided_backup_id()
+        return run_phase(RestoredBootstrap) if may_have_siblings else True
     check_can_start_empty(config)
     if not has_other_seeds(config) and not is_on_this_host(config.raft_address):
         log.info(
@@ -248,12 +260,7 @@ def ensure_cluster(
         )
 
     if config.seed_nodes:
-        bootstrap_handler = Bootstrap(config, data_dir, secrets.randbelow, wall_clock_ms, member_urls)
-        if view is not None:
-            view.wait_reason = lambda: bootstrap_handler.wait_reason
-        with bootstrap_endpoints(config, read_node_keys(cluster_keys, data_dir), member_urls) as endpoints:
-            Loop(bootstrap_handler, endpoints, config, stop_descriptors).run()
-        return bootstrap_handler.done
+        return run_phase(Bootstrap)
 
     bootstrap_record = data_dir.read_bootstrap_record()
     if bootstrap_record is not None:

@@ -29,6 +29,8 @@ class StoredAddresses(NamedTuple):
     raft_address: str = ""
     """The node's own address in its configuration. After `etcdctl member update`, `peer_urls` may not list it."""
     other_addresses: tuple[str, ...] = ()
+    restored_configuration: Configuration | None = None
+    """The configuration, if the cluster was restored from a backup."""
 
 
 def read_stored_addresses(path: str | Path, etcd_wal_dir: str = "") -> StoredAddresses:
@@ -55,7 +57,9 @@ def read_stored_addresses(path: str | Path, etcd_wal_dir: str = "") -> StoredAdd
     )
     if own_member is None:
         return StoredAddresses(other_addresses=other_addresses)
-    return StoredAddresses(configuration.peer_urls(own_member.node_id), own_member.raft_addr, other_addresses)
+    own_urls = configuration.peer_urls(own_member.node_id)
+    restored_configuration = configuration if configuration.backup_id else None
+    return StoredAddresses(own_urls, own_member.raft_addr, other_addresses, restored_configuration)
 
 
 def _read_etcd_addresses(member_dir: Path, wal_dir: Path | None) -> StoredAddresses:

@@ -72,17 +72,20 @@ class Boot(NamedTuple):
 
 
 def pack_bootstrap_configuration(
-    members: tuple[Member, ...], rows: Iterable[EtcdMember], reservations: tuple[EtcdMember, ...] = ()
+    members: tuple[Member, ...],
+    rows: Iterable[EtcdMember],
+    reservations: tuple[EtcdMember, ...] = (),
+    origin: Configuration | None = None,
 ) -> bytes:
     """Pack the configuration of a `BootstrapRecord`, with those of `rows` that belong to members.
 
     The rows are omitted if they do not fit, because the node receives or publishes them as soon as the cluster runs.
+    `origin` has the other fields.
     """
+    configuration = (origin or Configuration())._replace(members=members, etcd_members=reservations)
     member_rows = [row for row in rows if row.node_id]
-    payload = pack_configuration(Configuration(members, etcd_members=(*member_rows, *reservations)))
-    if len(payload) > MAX_BOOTSTRAP_RECORD_BYTES:
-        return pack_configuration(Configuration(members, etcd_members=reservations))
-    return payload
+    payload = pack_configuration(configuration._replace(etcd_members=(*member_rows, *reservations)))
+    return payload if len(payload) <= MAX_BOOTSTRAP_RECORD_BYTES else pack_configuration(configuration)
 
 
 def requested_bootstrap_record(header: peer.Header, message: peer.PrepareInit) -> BootstrapRecord:

@@ -40,6 +40,7 @@ def ensure_identity(config: Config, data_dir: DataDir) -> None:
         data_dir.read_boot_epoch()
         data_dir.read_bootstrap_record()
         data_dir.read_secret_key()
+        data_dir.complete_sibling_join()
     except Corrupt as error:
         assign_new_id(config, data_dir, error.message)
 

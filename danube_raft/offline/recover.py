@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable
 from pathlib import Path
 
@@ -62,7 +63,14 @@ def read_snapshot(
         continues_revisions=snapshot.is_from_etcd and not bump_revision,
         has_native_origin=snapshot.has_native_origin,
         cluster_id=snapshot.meta.cluster_id,
+        backup_id=_derive_backup_id(file),
     )
+
+
+def _derive_backup_id(path: Path) -> int:
+    with convert_os_errors(path, "read"), path.open("rb") as file:
+        digest = hashlib.file_digest(file, "sha256").digest()
+    return 1 + int.from_bytes(digest) % (NODE_ID_LIMIT - 1)
 
 
 def _state_from_snapshot(snapshot: LoadedSnapshot) -> SurvivingState:
@@ -147,7 +155,13 @@ def create_cluster(
             cluster_id = 1 + random_below(NODE_ID_LIMIT - 1)
 
             members = (Member(node_id, VOTER, raft_address, client_address, public_key),)
-            configuration = Configuration(members, replaced_cluster_ids=replaced_cluster_ids, recovery_ms=recovery_ms)
+            configuration = Configuration(
+                members,
+                replaced_cluster_ids=replaced_cluster_ids,
+                recovery_ms=recovery_ms or wall_ms,
+                source_cluster_id=state.cluster_id,
+                backup_id=state.backup_id,
+            )
             packed_configuration = pack_configuration(configuration)
             new_dir.save_bootstrap_record(
                 BootstrapRecord(cluster_id, node_id, packed_configuration, state.time.wall_ms)

@@ -59,7 +59,7 @@ from danube_raft.storage.ownership import is_system_or_home_dir
 from danube_raft.storage.set_aside import DIR_NAME as SET_ASIDE
 from danube_raft.storage.set_aside import TEMP_DIR_NAME, set_aside
 from danube_raft.wire.credentials import KEY_BYTES, public_key
-from danube_raft.wire.entry import BootstrapRecord, Configuration, pack_configuration
+from danube_raft.wire.entry import BootstrapRecord, Configuration, pack_configuration, unpack_configuration
 
 FORMAT = 3
 """Formats 1 and 2, in which members have no keys, were never released."""
@@ -420,6 +420,49 @@ class DataDir(LockedDir):
         if new_identity != identity:
             self._save_identity(new_identity, has_bootstrap_record=bootstrap_record is not None)
         return new_identity
+
+    def read_undecided_backup_id(self) -> int:
+        """Return the backup from which the node was restored, if it has neither served it nor joined another cluster.
+
+        Otherwise returns 0. Requires an identity. Raises Corrupt.
+        """
+        identity = self.read_identity()
+        assert identity is not None, "a boot epoch requires an identity"
+        record = self.read_bootstrap_record()
+        if record is None or record.initialiser != identity.node_id or self.read_boot_epoch():
+            return 0
+        return unpack_configuration(record.configuration).backup_id
+
+    def join_sibling(self, bootstrap_record: BootstrapRecord) -> None:
+        """Set the restored state aside, and join another restore of the same backup. Durable on return.
+
+        The node keeps its ID, under which it has never voted or acknowledged anything. Saving the record is the commit
+        point, after which `complete_sibling_join` repeats the remaining steps at the next start.
+        """
+        backup_id = self.read_undecided_backup_id()
+        assert 0 != backup_id == unpack_configuration(bootstrap_record.configuration).backup_id, (
+            "a node gives up only a restore that has not served, and only for a cluster from the same backup"
+        )
+        self._write_bootstrap_record(bootstrap_record)
+        self.complete_sibling_join()
+
+    def complete_sibling_join(self) -> None:
+        """Complete an interrupted `join_sibling`, if there is one. Requires an identity. Raises Corrupt."""
+        identity = self.read_identity()
+        record = self.read_bootstrap_record()
+        assert identity is not None, "a bootstrap record requires an identity"
+        if record is None or identity.cluster_id in (0, record.cluster_id) or self.read_boot_epoch():
+            return
+        if not unpack_configuration(record.configuration).backup_id:
+            return
+
+        with self._convert_errors("read it"):
+            names = [name for name in (auth_marker.FILE_NAME, SNAPSHOTS_DIR, "log") if exists(self.path / name)]
+            is_move_interrupted = exists(self.path / TEMP_DIR_NAME)
+        if names or is_move_interrupted:
+            set_aside(self.path, names)
+        self._mark_file().create(durable_mark.initial_slots(DurableMark()))
+        self._save_identity(identity._replace(cluster_id=record.cluster_id), has_bootstrap_record=True)
 
     def read_bootstrap_record(self) -> BootstrapRecord | None:
         """Read the bootstrap record of this node, or return None if it has none. Raises Corrupt."""

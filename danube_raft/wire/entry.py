@@ -136,6 +136,8 @@ class Configuration(NamedTuple):
     ignores them. A member without a row is listed under its node ID, and 0 stands for the native cluster ID.
     `replaced_cluster_ids` are the clusters that recoveries have replaced with this one, newest first. `recovery_ms`
     orders the recoveries of one cluster (`node/consensus/peers/replacement_check.py`), and is 0 if unknown.
+    `source_cluster_id` is the cluster from whose state a recovery has created this one, and `backup_id` identifies the
+    restored file (`node/siblings.py`). Each is 0 if there is none, or it is unknown.
     """
 
     members: tuple[Member, ...] = ()
@@ -145,6 +147,8 @@ class Configuration(NamedTuple):
     etcd_cluster_id: int = 0
     replaced_cluster_ids: tuple[int, ...] = ()
     recovery_ms: int = 0
+    source_cluster_id: int = 0
+    backup_id: int = 0
 
     def etcd_member(self, node_id: int) -> EtcdMember | None:
         """The row of the member with this node ID, or None."""
@@ -189,8 +193,10 @@ class BootstrapRecord(NamedTuple):
 
 def pack_configuration(configuration: Configuration) -> bytes:
     """Pack the payload of a configuration entry. Unused later fields are omitted, as in older releases."""
+    if configuration.source_cluster_id or configuration.backup_id:
+        return codec.pack(configuration)
     if configuration.replaced_cluster_ids:
-        return codec.pack(configuration if configuration.recovery_ms else configuration[:6])
+        return codec.pack(configuration[:7] if configuration.recovery_ms else configuration[:6])
     has_etcd_fields = configuration.etcd_members or configuration.etcd_cluster_id
     return codec.pack(configuration[:5] if has_etcd_fields else configuration[:3])
 
@@ -227,6 +233,8 @@ def unpack_configuration(payload: bytes) -> Configuration:
     codec.expect(_is_id_list(replaced_cluster_ids), "a configuration must list replaced clusters by their IDs")
     recovery_ms = fields[6] if len(fields) >= 7 else 0
     codec.expect(type(recovery_ms) is int, "a configuration's recovery time must be an integer")
+    origin_ids = fields[7:9] if len(fields) >= 9 else (0, 0)
+    codec.expect(_is_id_list(origin_ids), "a configuration must name its source cluster and backup by their IDs")
 
     return Configuration(
         tuple([Member(*member[:5]) for member in members]),
@@ -236,6 +244,7 @@ def unpack_configuration(payload: bytes) -> Configuration:
         etcd_cluster_id,
         replaced_cluster_ids,
         recovery_ms,
+        *origin_ids,
     )
 
 

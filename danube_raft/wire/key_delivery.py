@@ -37,6 +37,8 @@ class KeyWanted(NamedTuple):
     """0 unless the node is a member that has lost the key."""
     extra_addresses: tuple[str, ...] = ()
     """Where else the node looks for its cluster: further peer URLs, and the seeds of a member."""
+    backup_id: int = 0
+    """Set by a restored node that has not served yet. It also accepts the key of another restore of that backup."""
 
 
 class CertificateRejected(NamedTuple):
@@ -59,6 +61,8 @@ class DeliverKey(NamedTuple):
     """The text of a key file, which has two keys during a rotation."""
     cluster_id: int = 0
     """0 while the sender bootstraps."""
+    backup_id: int = 0
+    """The backup from which the sender's cluster was restored, if any."""
 
 
 class TicketReply(NamedTuple):
@@ -70,10 +74,10 @@ class TicketReply(NamedTuple):
 DeliveryMessage: TypeAlias = KeyWanted | CertificateRejected | ConfirmNoKey | DeliverKey | TicketReply
 
 _FIELD_TYPES: dict[type[DeliveryMessage], tuple[type, ...]] = {
-    KeyWanted: (bytes, tuple, bool, int, tuple),
+    KeyWanted: (bytes, tuple, bool, int, tuple, int),
     CertificateRejected: (str,),
     ConfirmNoKey: (bytes,),
-    DeliverKey: (bytes, str, int),
+    DeliverKey: (bytes, str, int, int),
     TicketReply: (bool,),
 }
 _KINDS = tuple(_FIELD_TYPES)

@@ -582,6 +582,9 @@ class KeyRecipients(NamedTuple):
     """From consensus: the addresses at which a node may be waiting for the cluster key (`node/key_delivery/`)."""
 
     addresses: tuple[str, ...]
+    sibling_addresses: tuple[str, ...] = ()
+    """Seeds that may receive the key only if they were restored from `backup_id`."""
+    backup_id: int = 0
 
 
 class MetricsRequest(NamedTuple):

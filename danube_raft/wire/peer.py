@@ -345,6 +345,10 @@ class NodeInfo(NamedTuple):
     latest_configuration: bytes = b""
     latest_configuration_index: int = 0
     """The last configuration in the log (packed), committed or not, and its index; 0 up to release 0.8.0."""
+    backup_id: int = 0
+    """As in `Configuration`."""
+    is_undecided: bool = False
+    """Whether the node is restored and has not served yet. `leader_id` is then the node that it wants to serve."""
 
 
 class PrepareInit(NamedTuple):

@@ -68,8 +68,10 @@ def documented_script(node, config):
 
 @needs_root
 @pytest.mark.needs_tools("runuser", "setpriv")
-def test_documented_restore_works_for_service_user(public_dir):
+@pytest.mark.parametrize("is_link", [False, True], ids=["directory", "link"])
+def test_documented_restore_works_for_service_user(public_dir, is_link):
     node, config, home = ServiceNode(public_dir / "data"), public_dir / "node.yaml", public_dir / "home"
+    real_dir = public_dir / "volume" if is_link else node.data_dir
     read_as_user = ["setpriv", f"--reuid={USER.pw_uid}", "--clear-groups", f"--regid={USER.pw_gid}", "head"]
     if subprocess.run(
         [*read_as_user, RECOVER_GUIDE, sys.executable, os.__file__], capture_output=True, check=False
@@ -78,7 +80,9 @@ def test_documented_restore_works_for_service_user(public_dir):
     config.write_text(f"data_dir: {node.data_dir}\nraft_listen: {node.raft_endpoint}\nclient_listen: {node.endpoint}\n")
     config.chmod(0o644)
     home.mkdir(mode=0o700)
-    node.data_dir.mkdir(mode=0o700)
+    real_dir.mkdir(mode=0o700)
+    if is_link:
+        node.data_dir.symlink_to(real_dir)
     os.chown(node.data_dir, USER.pw_uid, USER.pw_gid)
     run_options = {"cwd": home, "env": node.environment, "capture_output": True, "text": True, "timeout": 60}
     with node, node.store() as store:
@@ -87,6 +91,7 @@ def test_documented_restore_works_for_service_user(public_dir):
         subprocess.run([sys.executable, "-m", "danube_raft_cli", *save], check=True, **run_options)
         store.put("/k", "later")
 
+    node.environment["DANUBE_RAFT_EXPECT_DATA"] = "true"
     rejected = node.run("node", "recover", "--config", str(config), "--from", "backup.snap", cwd=home)
     assert rejected.returncode == 2
     assert f"{home} is owned by user root (mode 0700), but this process runs as user nobody" in rejected.stderr
@@ -94,6 +99,8 @@ def test_documented_restore_works_for_service_user(public_dir):
     result = subprocess.run(["bash", "-euc", documented_script(node, config)], check=False, **run_options)
     assert (result.returncode, result.stderr) == (0, "")
     assert "owned by root" not in result.stdout
+    assert node.data_dir.resolve() == real_dir
+    assert (real_dir.with_suffix(".old") / "identity.json").exists()
     with node, node.store() as store:
         assert store.get("/k").value == "saved"
         store.put("/k", "after the restore")

@@ -203,7 +203,7 @@ class ThreadBackend:
                     if isinstance(message, Ready):
                         unready_processes.discard(message.name)
                     elif isinstance(message, KeyRecipients):
-                        self._view.key_recipients = message.addresses
+                        self._view.key_recipients = message
                     elif isinstance(message, StatusReport):
                         status = cast("ProcessStatus", message.status)
                         self._status = self._status | status

@@ -9,7 +9,7 @@
   node, as `localhost` does, so the reply must identify the seed.
 - Seed lists are compared as sets of normalized addresses, so every node must have the same list.
 
-`handler.py` decides what to do; the sockets are in `transport/peers.py`.
+`handler.py` and `restored.py` decide what to do; the sockets are in `transport/peers.py`.
 """
 
 from __future__ import annotations
@@ -86,9 +86,9 @@ class Seed:
         self._is_unanswered = False
         return True
 
-    def has_recent_reply(self, now: int) -> bool:
+    def has_recent_reply(self, now: int, max_age_ms: int = MAX_REPLY_AGE_MS) -> bool:
         """Whether the last reply is recent enough for a decision."""
-        return self.info is not None and now - self._reply_received_at <= MAX_REPLY_AGE_MS
+        return self.info is not None and now - self._reply_received_at <= max_age_ms
 
 
 class Seeds:
@@ -115,6 +115,11 @@ class Seeds:
     def others(self) -> list[Seed]:
         """The seeds that are not known to be this node."""
         return [seed for seed in self._seeds if not seed.is_self]
+
+    @property
+    def has_own_node(self) -> bool:
+        """Whether one of the seeds is known to be this node."""
+        return any(seed.is_self for seed in self._seeds)
 
     def receive(self, edge: str, info: NodeInfo, now: int) -> bool:
         """Record a reply. Returns False if it is stale."""

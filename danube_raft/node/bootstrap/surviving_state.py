@@ -57,6 +57,8 @@ class SurvivingState(NamedTuple):
     """The keys among `omissions`."""
     cluster_id: int = 0
     """The cluster that had this state; 0 if it was etcd."""
+    backup_id: int = 0
+    """A hash of the file that had this state; 0 if it comes from a data directory."""
 
     def describe(self) -> list[str]:
         """Describe the state for an operator who has to decide whether it is good enough."""

@@ -8,6 +8,7 @@ and no proxy on the write path. This package runs in the supervisor's process.
     agreement.py      which node generates the key, and which deliveries are accepted; no I/O
     cluster_match.py  whether a key is the one that a node waits for
     receiver.py       the TLS listener of a node without a key
+    restored.py       how the restores of one backup come to share a key
     sender.py         delivers the key to nodes that do not respond
     channel.py        a connection whose other end is verified
     tls_stream.py     TLS over a socket

@@ -53,6 +53,7 @@ class KeyAgreement:
         cluster_id: int = 0,
         seeds: Iterable[str] = (),
         optional_node_count: int = 0,
+        backup_id: int = 0,
     ) -> None:
         self.keys: tuple[ClusterKey, ...] = ()
         self._own_address = own_address
@@ -66,7 +67,8 @@ class KeyAgreement:
         other_addresses = (address for address in (*addresses, *seeds) if not is_same_address(address, own_address))
         dial_addresses = {each for address in other_addresses for each in list_dial_addresses(address, member_urls)}
         extra_addresses = tuple(sorted(dial_addresses.difference(addresses)))
-        self.greeting = KeyWanted(random_bytes(TICKET_BYTES), addresses, may_generate, cluster_id, extra_addresses)
+        ticket = random_bytes(TICKET_BYTES)
+        self.greeting = KeyWanted(ticket, addresses, may_generate, cluster_id, extra_addresses, backup_id)
 
     def handle_request(self, request: ConfirmNoKey | DeliverKey) -> TicketReply:
         """Serve a request of a verified node. Raises ConfigInvalid if a delivered key is malformed."""

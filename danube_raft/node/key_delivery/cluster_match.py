@@ -3,7 +3,8 @@
 An address does not show that, because another cluster may reuse the address of a stopped member. Neither does a
 certificate, because clusters may share a CA. The greeting does:
 
-- If both nodes belong to a cluster, their cluster IDs decide.
+- If both nodes belong to a cluster, their cluster IDs decide. The ID of a restored node does not count if the sender
+  has the same backup, because that node will join the sender's cluster.
 - Otherwise, a node that the greeting lists must respond to a query that is encrypted with the key. The waiting node
   needs such a response anyway in order to join, and a query recognizes a node under any alias.
 

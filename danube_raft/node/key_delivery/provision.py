@@ -5,6 +5,7 @@ Which nodes must agree on a new key depends on the data directory:
 - A new node agrees with its seeds, unless it may only join an existing cluster.
 - A member agrees with the members in its log, because its seeds may be outdated. A member lacks the key if its cluster
   ran without certificates, after a recovery, and if an operator has deleted the key in order to rotate it.
+- A restored node that has not served yet shares its key with the seeds that have the same backup (`restored.py`).
 
 The node delivers the key to those addresses until consensus runs, which then names the recipients. A node that may only
 join delivers nothing until then, because the cluster may not have added its other seeds.
@@ -12,7 +13,7 @@ join delivers nothing until then, because the cluster may not have added its oth
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -27,13 +28,14 @@ from danube_raft.node.rejoin import read_newest_configuration
 from danube_raft.storage.cluster_key_file import has_delivered_keys
 from danube_raft.storage.data_dir import DataDir, SavedIdentity
 from danube_raft.wire.entry import Member
+from danube_raft.wire.local import KeyRecipients
 
 
 def start_key_delivery(
     config: Config,
     data_dir: DataDir,
     stop_descriptors: tuple[int, ...],
-    list_recipients: Callable[[], tuple[str, ...] | None],
+    list_recipients: Callable[[], KeyRecipients | None],
     on_wait: Callable[[str], None],
     member_urls: MemberUrls = (),
     optional_node_count: int = 0,
@@ -46,6 +48,7 @@ def start_key_delivery(
     directory = Path(config.data_dir)
     identity = data_dir.read_identity()
     assert identity is not None, "a locked data directory has an identity"
+    backup_id = data_dir.read_undecided_backup_id()
     if not identity.cluster_id:
         check_can_start_empty(config)
         addresses = config.seed_nodes
@@ -54,7 +57,8 @@ def start_key_delivery(
     else:
         configuration = read_newest_configuration(data_dir)
         addresses = _list_member_addresses(config, configuration.members, identity)
-        member_urls = [row.peer_urls for row in configuration.etcd_members]
+        if not backup_id:
+            member_urls = [row.peer_urls for row in configuration.etcd_members]
 
     may_generate = bool(identity.cluster_id) or config.may_bootstrap
     # A node that has the key or is alone needs no handshake. A seed list may name this node by an unknown alias.
@@ -70,19 +74,25 @@ def start_key_delivery(
         member_urls=member_urls,
         cluster_id=identity.cluster_id,
         optional_node_count=optional_node_count,
+        backup_id=backup_id,
         on_wait=on_wait,
     )
     if not keys:
         return None
 
     other_addresses = [address for address in addresses if may_generate and address != config.raft_address]
-    first_recipients = [each for address in other_addresses for each in list_dial_addresses(address, member_urls)]
-
-    def list_current_recipients() -> Iterable[str]:
-        recipients = list_recipients()
-        return first_recipients if recipients is None else recipients
-
-    return KeySender(config, keys, list_current_recipients, lambda: identity.cluster_id or _read_cluster_id(data_dir))
+    first_recipients = KeyRecipients(
+        tuple(each for address in other_addresses for each in list_dial_addresses(address, member_urls)),
+        sibling_addresses=config.seed_nodes if backup_id else (),
+        backup_id=backup_id,
+    )
+    final_cluster_id = 0 if backup_id else identity.cluster_id
+    return KeySender(
+        config,
+        keys,
+        lambda: list_recipients() or first_recipients,
+        lambda: final_cluster_id or _read_cluster_id(data_dir),
+    )
 
 
 def _read_cluster_id(data_dir: DataDir) -> int:

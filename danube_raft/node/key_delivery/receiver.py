@@ -35,6 +35,7 @@ from danube_raft.node.key_delivery.channel import (
 from danube_raft.node.key_delivery.cluster_match import describe_cluster_mismatch
 from danube_raft.node.key_delivery.listeners import identify_listener
 from danube_raft.node.key_delivery.log import log, new_limited_log
+from danube_raft.node.key_delivery.restored import await_sibling_key
 from danube_raft.node.system.clocks import monotonic_ms
 from danube_raft.node.transport.client_port import resolve_listen_address
 from danube_raft.storage.cluster_key_file import read_delivered_keys, save_delivered_keys
@@ -58,6 +59,7 @@ def await_cluster_keys(
     member_urls: MemberUrls = (),
     cluster_id: int = 0,
     optional_node_count: int = 0,
+    backup_id: int = 0,
     on_wait: Callable[[str], None] = lambda _: None,
 ) -> tuple[ClusterKey, ...]:
     """Return the keys in `directory`, after receiving or generating and then saving them if there are none.
@@ -78,6 +80,7 @@ def await_cluster_keys(
         cluster_id,
         config.seed_nodes,
         optional_node_count,
+        backup_id,
     )
     receiver = _KeyReceiver(config, agreement)
     wait_log = new_limited_log()
@@ -201,6 +204,8 @@ class _KeyReceiver:
     def _is_awaited(self, delivery: DeliverKey, source_ip: str) -> bool:
         keys = parse_keys(delivery.key_file, ClusterKey, "the delivered text")
         greeting = self.agreement.greeting
+        if 0 != greeting.backup_id == delivery.backup_id:
+            return True  # every sender of a backup ID has checked the greeting's addresses
         if mismatch := describe_cluster_mismatch(self._config, greeting, keys, delivery.cluster_id, is_sender=False):
             failure = f"rejected a cluster key from {source_ip}: {mismatch}"
             self._failure_log.log_once(logging.WARNING, failure, monotonic_ms())
@@ -209,6 +214,10 @@ class _KeyReceiver:
     # ---------------------------------------------------------------- connections to other nodes
 
     def run_attempts(self) -> None:
+        greeting = self.agreement.greeting
+        if greeting.backup_id and greeting.extra_addresses:
+            self.wait_reason = "waiting for the cluster key: a seed node may have been restored from the same backup"
+            await_sibling_key(greeting, lambda address: self._exchange(address, None), self._is_closed)
         while not self._is_closed.is_set():
             reason = self._attempt_generation()
             self.wait_reason = f"waiting for the cluster key: {reason}" if reason else ""

@@ -10,8 +10,10 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from danube_raft.config import Config, is_same_address
@@ -24,10 +26,17 @@ from danube_raft.node.key_delivery.log import log, new_limited_log
 from danube_raft.node.system.clocks import monotonic_ms
 from danube_raft.wire.credentials import ClusterKey, encode_key_file
 from danube_raft.wire.key_delivery import DeliverKey, KeyWanted, TicketReply
+from danube_raft.wire.local import KeyRecipients
 from danube_raft.wire.status import KeyDeliveryStatus
 
 DELIVERY_INTERVAL_S = 0.5
 EXPIRY_CHECK_INTERVAL_S = 10.0
+ATTEMPTS_BEFORE_OTHER_KEY_WARNING = 20
+"""A seed that has just received the key needs a few seconds until it replies to a query."""
+_OTHER_KEY_CAUSE = (
+    "that seed node runs with another cluster key, so it belongs to another cluster. If both were restored from a "
+    "backup, stop one of them, because neither can stop the other"
+)
 
 
 class KeySender:
@@ -37,7 +46,7 @@ class KeySender:
         self,
         config: Config,
         keys: tuple[ClusterKey, ...],
-        list_recipients: Callable[[], Iterable[str]],
+        list_recipients: Callable[[], KeyRecipients],
         read_cluster_id: Callable[[], int],
     ) -> None:
         self.keys = keys
@@ -48,6 +57,8 @@ class KeySender:
         self._failure_log = new_limited_log()
         self._last_cause_by_address: dict[str, str] = {}
         self._failure_by_address: dict[str, str] = {}
+        self._other_key_counts: Counter[str] = Counter()
+        """By address: the consecutive attempts that have found a node with a key."""
         self._certificate_expiry: int | None = None
         self._ca_expiry: int | None = None
         self._is_closed = threading.Event()
@@ -82,11 +93,14 @@ class KeySender:
                 self._read_certificate_expiry()
 
             own_address = self._config.raft_address
-            recipients = {address for address in self._list_recipients() if not is_same_address(address, own_address)}
+            listed = self._list_recipients()
+            addresses = (*listed.addresses, *listed.sibling_addresses)
+            recipients = {address for address in addresses if not is_same_address(address, own_address)}
             deliveries = {address: thread for address, thread in deliveries.items() if thread.is_alive()}
             for address in self._failure_by_address.copy().keys() - recipients:
                 del self._failure_by_address[address]
                 self._last_cause_by_address.pop(address, None)
+                self._other_key_counts.pop(address, None)
 
             for address in recipients - deliveries.keys():
                 deliveries[address] = threading.Thread(target=self._serve_recipient, args=(address,), daemon=True)
@@ -108,38 +122,50 @@ class KeySender:
 
     def _serve_recipient(self, address: str) -> None:
         cause = self._deliver(address)
+        is_required = address in self._list_recipients().addresses
+        has_key = cause == ListenerKind.NODE_WITH_KEY.value
+        self._other_key_counts[address] = self._other_key_counts[address] + 1 if has_key else 0
+        if has_key:
+            is_suspect = not is_required and self._other_key_counts[address] > ATTEMPTS_BEFORE_OTHER_KEY_WARNING
+            cause = _OTHER_KEY_CAUSE if is_suspect else ""
+
         # A single attempt can fail harmlessly, because a starting node closes and reopens its port.
         is_persistent = cause and cause == self._last_cause_by_address.get(address)
         self._last_cause_by_address[address] = cause
         failure = f"cannot deliver the cluster key to {address}: {cause}" if is_persistent else ""
-        self._failure_by_address[address] = failure
+        # Anything may run at a seed that has never been a member, so that is no fault of this cluster.
+        self._failure_by_address[address] = failure if is_required else ""
         if failure:
             self._failure_log.log_once(logging.WARNING, failure, monotonic_ms())
 
     def _deliver(self, address: str) -> str:
-        """Make one attempt. Returns the cause of a failure that needs an operator."""
+        """Make one attempt. Returns the cause of a failure, unless the recipient is down."""
         try:
-            if run_exchange(self._config, address, self._offer_key):
+            if run_exchange(self._config, address, partial(self._offer_key, address)):
                 log.info("delivered the cluster key to %s", address)
         except NotListening:
             pass
         except OtherProtocol as error:
             kind = identify_listener(self._config, address)
-            if kind is None:
-                return str(error)
-            return "" if kind is ListenerKind.NODE_WITH_KEY else kind.value
+            return str(error) if kind is None else kind.value
         except ChannelFailed as error:
             return str(error)
         return ""
 
-    def _offer_key(self, channel: PeerChannel) -> bool:
+    def _offer_key(self, address: str, channel: PeerChannel) -> bool:
         """Return whether the recipient has accepted the key. Raises ChannelFailed if it waits for another key."""
         greeting = channel.receive(KeyWanted)
+        recipients = self._list_recipients()
+        if 0 != greeting.backup_id == recipients.backup_id:
+            greeting = greeting._replace(cluster_id=0)
+        elif address not in recipients.addresses:
+            return False
+
         cluster_id = self._read_cluster_id()
         mismatch = describe_cluster_mismatch(
             self._config, greeting, self.keys, cluster_id, is_sender=True, is_local=channel.is_local
         )
         if mismatch:
             raise ChannelFailed(mismatch)
-        channel.send(DeliverKey(greeting.ticket, self._key_file, cluster_id))
+        channel.send(DeliverKey(greeting.ticket, self._key_file, cluster_id, recipients.backup_id))
         return channel.receive(TicketReply).accepted

@@ -400,7 +400,7 @@ class Supervisor:
                 if all(other_child.view.ready for other_child in self._children):
                     self._mark_ready(now)
             elif isinstance(message, KeyRecipients):
-                self._view.key_recipients = message.addresses
+                self._view.key_recipients = message
             elif isinstance(message, FailureReport):
                 child.error = errors.from_wire(message.code, message.message)
                 if not is_root_cause(self._error):

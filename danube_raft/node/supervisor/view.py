@@ -16,7 +16,7 @@ from danube_raft.node.readiness import Reason, missing_member_reasons
 from danube_raft.node.system.clocks import Instant
 from danube_raft.node.system.output import OutputRelay
 from danube_raft.node.transport.loopback import LoopbackClient
-from danube_raft.wire.local import Faults
+from danube_raft.wire.local import Faults, KeyRecipients
 from danube_raft.wire.status import (
     OTHER_CAUSE,
     BackupStatus,
@@ -139,7 +139,7 @@ class NodeView:
         """Receives the log lines of all processes. If None, they write to the supervisor's standard error."""
         self.wait_reason: Callable[[], str] = str
         """Returns a human-readable description of what a bootstrapping node is waiting for."""
-        self.key_recipients: tuple[str, ...] | None = None
+        self.key_recipients: KeyRecipients | None = None
         """The addresses to which the node delivers the cluster key; None until consensus has named them."""
         self.key_delivery_status: Callable[[], KeyDeliveryStatus] = KeyDeliveryStatus
 

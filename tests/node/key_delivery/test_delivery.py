@@ -23,6 +23,7 @@ from danube_raft.storage.cluster_key_file import read_delivered_keys, save_deliv
 from danube_raft.wire import key_delivery
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.credentials import ClusterKey
+from danube_raft.wire.local import KeyRecipients
 from tests.support.credentials.issuer import EXPIRED, FUTURE
 from tests.support.credentials.peer_ca import PeerCa
 from tests.support.nodes.ports import free_ports
@@ -106,7 +107,9 @@ def waiting_node(directory, settings, addresses=(), cluster_id=CLUSTER_ID, **opt
 
 
 def sending_node(settings, *addresses, keys=KEYS):
-    return closing(sender.KeySender(Config(**settings), keys, lambda: addresses, lambda: CLUSTER_ID))
+    return closing(
+        sender.KeySender(Config(**settings), keys, lambda: KeyRecipients(tuple(addresses)), lambda: CLUSTER_ID)
+    )
 
 
 def connect(address):

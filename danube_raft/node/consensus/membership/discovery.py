@@ -17,6 +17,7 @@
   node never guesses which of two clusters is correct: it reports the conflict and is not ready while it lasts.
   It stays ready if this cluster has removed the seed, or has replaced the seed's cluster (`replacement_check.py`).
   Once the history may have dropped that removal, a conflict requires a shared address or origin.
+- A restored cluster admits the seeds that were restored from the same backup, without an admin (`siblings.py`).
 - With peer certificates, a node that does not respond may lack the cluster key, so the supervisor learns its address.
 """
 
@@ -49,6 +50,7 @@ from danube_raft.node.consensus.peers.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.peers.peer_boots import PeerBoots
 from danube_raft.node.consensus.peers.replacement_check import REPLACEMENT_QUERY_NONCE, ReplacementCheck
 from danube_raft.node.handler import PEERS, SUPERVISOR, FromPeer, NotRaftPort
+from danube_raft.node.siblings import list_awaited_seeds, may_have_removed
 from danube_raft.raft.core import Core
 from danube_raft.wire import features, peer
 from danube_raft.wire.entry import (
@@ -158,9 +160,13 @@ class Discovery(Collaborator):
         self._next_query_at = 0
         self._next_join_due_at = 0
         self._exit_at = NEVER
-        self._key_recipients: set[str] | None = None
+        self._key_recipients: KeyRecipients | None = None
+        self._queried_addresses: set[str] = set()
+        """The current targets of this class. Other collaborators' queries get their replies here too."""
         self._foreign_seeds: dict[str, _ForeignSeed] = {}
         """By address."""
+        self._seed_reply_expires_at: dict[str, int] = {}
+        """By address. A seed that has replied recently has the cluster key."""
 
     def _report_rival_clusters(self, now: int) -> None:
         other_cluster = ""
@@ -314,9 +320,11 @@ class Discovery(Collaborator):
             members = (*self._nodes.configuration.members, *self._nodes.remote_configuration.configuration.members)
             target_addresses |= known_addresses | {member.raft_addr for member in members}
         target_addresses = {address for address in target_addresses if not is_same_address(address, self._address)}
+        self._queried_addresses = target_addresses
 
         # Query faster while a move is unconfirmed, because requests to a moved leader go to the unconfirmed address.
-        interval_ms = SEED_QUERY_INTERVAL_MS if core.leader_id and not urgent_addresses else QUERY_INTERVAL_MS
+        is_urgent = not core.leader_id or urgent_addresses or self._list_awaited_seeds()
+        interval_ms = QUERY_INTERVAL_MS if is_urgent else SEED_QUERY_INTERVAL_MS
         is_scheduled_too_late = self._next_query_at > now + interval_ms
         if not target_addresses:
             self._next_query_at = NEVER
@@ -325,17 +333,26 @@ class Discovery(Collaborator):
             for address in sorted(target_addresses):
                 self._queries.identify(address)
 
+    def _list_awaited_seeds(self) -> list[str]:
+        return list_awaited_seeds(self._nodes.configuration, self._config.seed_nodes)
+
     def _report_key_recipients(self, core: Core, now: int) -> None:
-        """Name the silent members and the added or reserved addresses. No other seed may receive the cluster key."""
+        """Name the silent members and the added or reserved addresses. Any other seed needs this cluster's backup."""
         addresses: set[str] = set()
+        sibling_addresses: tuple[str, ...] = ()
+        backup_id = self._nodes.configuration.backup_id
         # Followers exchange no messages, so they would all appear silent to each other.
         if core.leader_id in (0, self._identity.node_id):
             for address in self._nodes.silent_addresses(now) | self._queries.unresponsive_addresses(now):
                 addresses.update(self._nodes.routes.list_addresses(address))
             addresses |= peer_url_addresses(url for row in core.configuration.reservations for url in row.peer_urls)
-        if addresses != self._key_recipients:
-            self._key_recipients = addresses
-            self._state.outbox.append((SUPERVISOR, KeyRecipients(tuple(sorted(addresses)))))
+            if backup_id:
+                seeds = self._list_awaited_seeds()
+                sibling_addresses = tuple(seed for seed in seeds if now >= self._seed_reply_expires_at.get(seed, 0))
+        recipients = KeyRecipients(tuple(sorted(addresses)), sibling_addresses, backup_id)
+        if recipients != self._key_recipients:
+            self._key_recipients = recipients
+            self._state.outbox.append((SUPERVISOR, recipients))
 
     def on_query_reply(self, core: Core, reply: FromPeer | NotRaftPort, now: int) -> None:
         if isinstance(reply, NotRaftPort):
@@ -362,6 +379,8 @@ class Discovery(Collaborator):
                 self._on_node_info(core, address, header, info, now)
 
     def _on_node_info(self, core: Core, address: str, header: peer.Header, info: peer.NodeInfo, now: int) -> None:
+        if address in self._config.seed_nodes:
+            self._seed_reply_expires_at[address] = now + 2 * QUERY_INTERVAL_MS
         is_own_reply = (info.node_id, header.boot_nonce) == (self._identity.node_id, self._state.boot_nonce)
         if is_own_reply:
             new_address = self._updated_address(core)
@@ -372,6 +391,8 @@ class Discovery(Collaborator):
 
         if info.cluster_id == self._identity.cluster_id:
             self._foreign_seeds.pop(address, None)
+            if self._is_joining_sibling(address, info):
+                self._member_changes.invited_addresses[info.node_id] = address
             if not self._boots.request_address(header, info.raft_addr, now):
                 return  # it may be a copy, whose configuration belongs to another history
             self._nodes.record_remote_configurations(info, address)
@@ -386,12 +407,19 @@ class Discovery(Collaborator):
                 address,
                 info.cluster_id,
             )
-        elif info.initialised and not self._is_alternative_address(address):
+        elif info.initialised and address in self._queried_addresses and not self._is_alternative_address(address):
             is_rival = info.leader_id != 0 and self._may_be_split(core, address, info)
             previous = self._foreign_seeds.get(address)
             self._foreign_seeds[address] = _ForeignSeed(info.cluster_id, is_rival, now + MAX_SEED_REPLY_AGE_MS)
             if previous is None or (previous.cluster_id, previous.is_rival) != (info.cluster_id, is_rival):
                 log.warning("the seed node %s belongs to another cluster (%d)", address, info.cluster_id)
+
+    def _is_joining_sibling(self, address: str, info: peer.NodeInfo) -> bool:
+        """Whether the node at `address`, which has this cluster's ID, is a seed that has given up its own restore."""
+        configuration = self._nodes.configuration
+        has_same_backup = 0 != info.backup_id == configuration.backup_id
+        is_awaited = address in self._list_awaited_seeds() and not may_have_removed(configuration, info.raft_addr)
+        return has_same_backup and is_awaited
 
     def _is_alternative_address(self, address: str) -> bool:
         """Whether `address` is a peer URL of a member, but not its Raft address."""
@@ -454,6 +482,7 @@ class Discovery(Collaborator):
             key=self._identity.key,
             latest_configuration=b"" if core is None else pack_configuration(core.configuration),
             latest_configuration_index=0 if core is None else core.membership.latest_index,
+            backup_id=self._nodes.configuration.backup_id,
         )
 
     # ---------------------------------------------------------------- removed or replaced

@@ -9,7 +9,8 @@
 - A node that claims the ID of a running member runs on a copy (`id_claims.py`). The leader records that node as
   removed, so that no later leader admits it while the member restarts.
 - With a cluster key, an admin must add each new node, because every former member still has that key. Only the node at
-  a member's address may replace that member automatically. A reservation (`etcd_members.py`) counts as such an add.
+  a member's address may replace that member automatically. A reservation (`etcd_members.py`) counts as such an add,
+  and so does a restore of the cluster's backup at a seed's address (`discovery.py`).
 - A node whose version does not support the cluster's feature level never becomes a member. It exits at the first entry
   that it cannot apply.
 - Requests are idempotent and are repeated until they complete, so a new leader needs no record of them.

@@ -1,11 +1,15 @@
 """Makes a node exit if `danube-raft node recover` has replaced its cluster.
 
-Invariant: a node exits if, and only if, it dials a member and reaches a node that advertises that member's
-address, and whose cluster *replaces* this node's cluster. A cluster replaces those in its `replaced_cluster_ids`, and
-every other recovery of one of them that has a lower `recovery_ms`.
+Invariant: a node exits if, and only if, it dials one of these:
+
+1. A member, and reaches a node that advertises that member's address, and whose cluster *replaces* this node's cluster.
+   A cluster replaces those in its `replaced_cluster_ids`, and every other recovery of one of them that has a lower
+   `recovery_ms`.
+2. A seed that lists this node, and whose cluster is a later sibling of this node's cluster (`siblings.py`).
 
 - A trial restore or a staging copy never stops a node. It lists no cluster (`cli/commands/recovery_seeds.py`), and it
-  does not have a member's address. Either is enough, and nothing that it sends unrequested counts.
+  does not have a member's address. Either is enough. It is no seed either, and nothing that it sends unrequested
+  counts.
 - Wrong clocks never stop both clusters, because `recovery_ms` is fixed, and higher than in every listed cluster.
   Release 0.8.0 omits or erases it, so 0 orders nothing, and the list takes precedence.
 - The exit changes no data. The node stays down until an operator deletes one file (`storage/data_dir.py`), so the old
@@ -17,11 +21,12 @@ nodes that cannot reach the new cluster may elect a leader, so a node with a lea
 
 from __future__ import annotations
 
-from danube_raft.config import normalize_addresses
+from danube_raft.config import is_same_address, normalize_addresses
 from danube_raft.errors import ClusterReplaced
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.peers.address_queries import AddressQueries
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes
+from danube_raft.node.siblings import is_earlier_sibling, is_mutual_seed, may_have_removed
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
 from danube_raft.wire.entry import MAX_REPLACED_CLUSTERS, Configuration, unpack_configuration
@@ -48,6 +53,10 @@ class ReplacementCheck(Collaborator):
 
     def __init__(self, state: ConsensusState, nodes: KnownNodes, queries: AddressQueries) -> None:
         self._identity = state.identity
+        self._seeds = state.config.seed_nodes
+        self._address = state.config.raft_address
+        self._is_own_seed = any(is_same_address(seed, self._address) for seed in self._seeds)
+        """Becomes true too when this node receives its own reply from a seed."""
         self._nodes = nodes
         self._queries = queries
         self._next_query_at = 0
@@ -70,25 +79,37 @@ class ReplacementCheck(Collaborator):
     def on_node_info(self, dialed_address: str, info: peer.NodeInfo) -> None:
         """Evaluate the reply to any query. Raises ClusterReplaced."""
         cluster_id = self._identity.cluster_id
+        if info.node_id == self._identity.node_id and dialed_address in self._seeds:
+            self._is_own_seed = True
         if info.cluster_id == cluster_id or not info.configuration:
             return
-        own = cluster_id, self._nodes.configuration
-        other = info.cluster_id, unpack_configuration(info.configuration)
-        if is_replaced(*other, *own) and info.cluster_id not in self.list_replaced_ids():
+        configuration = self._nodes.configuration
+        other_configuration = unpack_configuration(info.configuration)
+        own = cluster_id, configuration
+        other = info.cluster_id, other_configuration
+
+        is_listed_seed = is_mutual_seed(self._seeds, self._address, dialed_address, info, is_own_seed=self._is_own_seed)
+        is_other_replaced = is_replaced(*other, *own) or (is_listed_seed and is_earlier_sibling(*other, *own))
+        if is_other_replaced and info.cluster_id not in self.list_replaced_ids():
             self._found_ids = (info.cluster_id, *self._found_ids)[:MAX_REPLACED_CLUSTERS]
 
         addresses = normalize_addresses((dialed_address, info.raft_addr))
         has_member_address = any(
             addresses <= normalize_addresses(self._nodes.routes.list_addresses(member.raft_addr))
-            for member in self._nodes.configuration.members
+            for member in configuration.members
         )
         if has_member_address and is_replaced(*own, *other):
-            raise ClusterReplaced(
-                f"`danube-raft node recover` has replaced this node's cluster {cluster_id} with cluster "
-                f"{info.cluster_id}, which runs at the member address {dialed_address}, so this node is exiting with "
-                "its data unchanged. To add this host to the new cluster, move its data directory away and restart the "
-                'node. See "Nodes of the old cluster" in docs/operate/recover.md'
-            )
+            raise self._replaced_error(info, f"which runs at the member address {dialed_address}")
+        if is_listed_seed and is_earlier_sibling(*own, *other) and not may_have_removed(configuration, info.raft_addr):
+            raise self._replaced_error(info, f"a later recovery that runs at the seed node {dialed_address}")
+
+    def _replaced_error(self, info: peer.NodeInfo, description: str) -> ClusterReplaced:
+        return ClusterReplaced(
+            f"`danube-raft node recover` has replaced this node's cluster {self._identity.cluster_id} with cluster "
+            f"{info.cluster_id}, {description}, so this node is exiting with its data unchanged. To add this host to "
+            'the new cluster, move its data directory away and restart the node. See "Nodes of the old cluster" in '
+            "docs/operate/recover.md"
+        )
 
     def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
         cluster_ids = self.list_replaced_ids()

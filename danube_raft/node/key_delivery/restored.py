@@ -1,0 +1,57 @@
+"""Delays the key generation of a restored node, so that the restores of one backup share a key (`node/siblings.py`).
+
+A sibling that has a key delivers it. Among siblings without a key, the lowest address generates it. Each seed has its
+own thread, so that a host that drops packets delays nothing.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from danube_raft.config import normalize_addresses
+from danube_raft.node.key_delivery.listeners import ListenerKind
+from danube_raft.wire.key_delivery import DeliveryMessage, KeyWanted
+
+REPLY_WAIT_S = 2.0
+"""How long a seed may take to show that it runs."""
+DELIVERY_WAIT_S = 10.0
+"""How long a seed may take to deliver its key. Its last attempt to connect may have to time out first."""
+QUERY_INTERVAL_S = 0.25
+
+
+def _is_preceded(own_greeting: KeyWanted, greeting: KeyWanted) -> bool:
+    """Whether the other node is a sibling that generates the key before this node, and will deliver it here."""
+    is_listed = not normalize_addresses(own_greeting.addresses).isdisjoint(
+        normalize_addresses(greeting.extra_addresses)
+    )
+    return greeting.backup_id == own_greeting.backup_id and is_listed and greeting.addresses < own_greeting.addresses
+
+
+def await_sibling_key(
+    own_greeting: KeyWanted, fetch_greeting: Callable[[str], DeliveryMessage | str], is_closed: threading.Event
+) -> None:
+    """Return when no sibling is expected to deliver a key, or `is_closed` is set.
+
+    `fetch_greeting` returns the greeting at an address, or the reason why there is none.
+    """
+    started_at = time.monotonic()
+    deadlines = dict.fromkeys(own_greeting.extra_addresses, started_at + REPLY_WAIT_S)
+
+    def watch_seed(address: str) -> None:
+        while not is_closed.is_set():
+            response = fetch_greeting(address)
+            if isinstance(response, KeyWanted) and _is_preceded(own_greeting, response):
+                deadlines[address] = time.monotonic() + DELIVERY_WAIT_S
+            elif response == ListenerKind.NODE_WITH_KEY.value:
+                # It may belong to any cluster, so the wait must end.
+                deadlines[address] = max(deadlines[address], started_at + DELIVERY_WAIT_S)
+            is_closed.wait(QUERY_INTERVAL_S)
+
+    for address in deadlines:
+        with suppress(RuntimeError):
+            threading.Thread(target=watch_seed, args=(address,), daemon=True).start()
+    while not is_closed.is_set() and time.monotonic() < max(deadlines.values(), default=0):
+        is_closed.wait(QUERY_INTERVAL_S)

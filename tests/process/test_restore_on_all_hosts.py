@@ -1,0 +1,173 @@
+"""Real nodes that are all restored from one backup. tests/simulator/test_restores.py draws orders and faults."""
+
+import contextlib
+from functools import partial
+from itertools import permutations
+
+import pytest
+
+from danube_raft import MetadataStore
+from danube_raft.errors import ClusterReplaced, DanubeRaftError
+from tests.support.credentials.peer_ca import PeerCa
+from tests.support.etcd.hosts import DANUBE_RAFT, Hosts, encode
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import START_S, RealNode, until
+from tests.support.stepped.stepped_kv import machine_after, members, plant_snapshot, put
+
+pytestmark = pytest.mark.process
+
+AT_ONCE = ((0, 1, 2),)
+ONE_BY_ONE = [tuple((number,) for number in order) for order in permutations(range(3))]
+ORDERS = [
+    AT_ONCE,
+    ONE_BY_ONE[3],
+    *(pytest.param(each, marks=pytest.mark.nightly) for each in ONE_BY_ONE[:3] + ONE_BY_ONE[4:]),
+]
+
+
+def name_order(order):
+    return "-".join("".join(map(str, group)) for group in order)
+
+
+def plant_backup(directory, value=b"1"):
+    plant_snapshot(directory, machine_after(members(1, 1, 2, 3), put(2, "/a", value)))
+    (file,) = directory.glob("*.snap")
+    return str(file)
+
+
+def new_cluster(tmp_path, protection, **options):
+    """Its clients use the Unix sockets, which need no access key. No node may start with an empty directory."""
+    cluster = RealCluster(tmp_path, expect_data=True, **options)
+    key_file = tmp_path / "cluster.key"
+    ca = PeerCa(tmp_path / "ca") if protection == "certificates" else None
+    if protection == "key":
+        cluster.nodes[0].run("key", "new", cwd=tmp_path, check=True)
+    for node in cluster.nodes:
+        settings = ca.issue(node.name) if ca else {"cluster_key_file": key_file} if protection == "key" else {}
+        node.environment |= {f"DANUBE_RAFT_{name.upper()}": str(value) for name, value in settings.items()}
+        node.endpoint = "local"
+    return contextlib.closing(cluster)
+
+
+def restore(node, backup, check=True):
+    options = ("--data-dir", str(node.data_dir), "--raft-listen", node.raft_endpoint, "--client-listen", "local")
+    return node.run("node", "recover", *options, *node.arguments, "--from", backup, check=check)
+
+
+def call(cluster, node, request):
+    """Retry `request(store)` until its result is true."""
+
+    def attempt():
+        with contextlib.suppress(DanubeRaftError), MetadataStore(f"unix:{node.data_dir}/run/clients") as store:
+            return request(store)
+
+    return cluster.until(attempt, f"a response of {node.name}")
+
+
+def await_one_cluster(cluster, nodes):
+    def has_voters(store):
+        return {row["node_id"] for row in store.members() if row["kind"] == "voter"} == {each.node_id for each in nodes}
+
+    for node in nodes:
+        call(cluster, node, has_voters)
+        assert call(cluster, node, lambda store: store.get("/a")).raw == b"1"
+
+
+@pytest.mark.parametrize("order", ORDERS, ids=name_order)
+@pytest.mark.parametrize("protection", ["none", "key", "certificates"])
+def test_restored_nodes_form_one_cluster(tmp_path, protection, order):
+    backup = plant_backup(tmp_path / "saved")
+    with new_cluster(tmp_path, protection) as cluster:
+        for node in cluster.nodes:
+            restore(node, backup)
+        started_nodes = []
+        for group in order:
+            started_nodes += (nodes := [cluster.nodes[number] for number in group])
+            cluster.restart(*nodes)
+            await_one_cluster(cluster, started_nodes)
+            call(cluster, nodes[0], lambda store, name=nodes[0].name: store.put(f"/after/{name}", 1))
+
+        assert len(call(cluster, started_nodes[-1], lambda store: store.get_prefix("/after/"))) == len(order)
+        assert sum((node.data_dir / "set-aside/snapshots").exists() for node in cluster.nodes) == 2
+        cluster.kill_everything()
+        cluster.restart(*cluster.nodes)
+        await_one_cluster(cluster, cluster.nodes)
+
+
+def test_running_restore_accepts_only_a_new_host_with_its_backup(tmp_path):
+    backup = plant_backup(tmp_path / "saved")
+    with new_cluster(tmp_path, "key") as cluster:
+        first, second, third = cluster.nodes
+        restore(first, backup)
+        await_one_cluster(cluster, [first.start()])
+        assert "has a leader" in restore(second, plant_backup(tmp_path / "other", b"2"), check=False).stderr
+        for node, started_nodes in ((second, [first, second]), (third, cluster.nodes)):
+            assert "joins: cluster" in restore(node, backup).stdout
+            node.start()
+            await_one_cluster(cluster, started_nodes)
+
+        # Joining would not reset the cluster to the backup, as the operator expects.
+        third.stop()
+        third.data_dir = tmp_path / "again"
+        call(cluster, first, lambda store: store.put("/b", 1))
+        assert "stop all its nodes first" in restore(third, backup, check=False).stderr
+
+
+@pytest.mark.parametrize("other_value", [b"1", b"2"], ids=["same-backup", "other-backup"])
+def test_earlier_restore_exits_after_a_partition(tmp_path, other_value):
+    with new_cluster(tmp_path, "key", nodes=2, proxied=True) as cluster:
+        earlier, later = cluster.nodes
+        cluster.isolate(later)
+        restore(earlier, plant_backup(tmp_path / "saved"))
+        restore(later, plant_backup(tmp_path / "other", other_value))
+        cluster.restart(earlier, later)
+        for node in cluster.nodes:
+            call(cluster, node, lambda store, name=node.name: store.put("/owner", name))
+
+        cluster.heal()
+        assert earlier.process.wait(START_S) == ClusterReplaced.exit_code
+        assert earlier.count_in_log("a later recovery that runs at the seed node")
+        assert (earlier.data_dir / "replaced.json").exists()
+        assert (earlier.data_dir / "log").exists()
+        assert call(cluster, later, lambda store: store.get("/owner")).value == later.name
+
+
+@pytest.mark.parametrize("order", ORDERS, ids=name_order)
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_restored_members_with_etcds_flags_form_one_cluster(tmp_path, scheme, order):
+    backup = plant_backup(tmp_path / "saved")
+    with Hosts(tmp_path, 3, scheme) as hosts:
+        files = PeerCa(tmp_path / "ca").issue("peer").values()
+        for host in hosts:
+            if scheme == "https":
+                host.use_certificate(*files, "peer-")
+            options = (
+                "--data-dir",
+                str(host.data_dir),
+                "--raft-advertise",
+                host.peer_address,
+                "--client-listen",
+                "local",
+            )
+            RealNode(host.data_dir).run("node", "recover", *options, "--from", backup, check=True)
+
+        def has_published(host, started_hosts):
+            return sorted(row.get("name", "") for row in host.list_members()) == sorted(h.name for h in started_hosts)
+
+        started_hosts = []
+        for group in order:
+            started_hosts += [hosts[number] for number in group]
+            for number in group:
+                hosts[number].start(*DANUBE_RAFT)
+            for host in started_hosts:
+                host.await_serving()
+                until(partial(has_published, host, started_hosts), "the members' names", START_S)
+            if len(started_hosts) == 1:
+                # After a restart, the stored members replace `--initial-cluster`.
+                host.stop()
+                host.start(*DANUBE_RAFT)
+                host.await_serving()
+
+        hosts[0].put("/b", "2")
+        for host in hosts:
+            assert [record["key"] for record in host.read_state()[3]] == [encode("/a"), encode("/b")]
