@@ -125,14 +125,6 @@ def print_line(text: str) -> None:
     sys.stdout.flush()
 
 
-def print_bytes(content: bytes) -> None:
-    """Print bytes unchanged, except on a terminal, which gets them as escaped text."""
-    if sys.stdout.isatty():
-        sys.stdout.write(content.decode(errors="backslashreplace"))
-    else:
-        sys.stdout.buffer.write(content)
-
-
 def warn(text: str) -> None:
     """Print a warning as one line on stderr."""
     print(f"warning: {escape_controls(text)}", file=sys.stderr, flush=True)

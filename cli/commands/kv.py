@@ -46,7 +46,6 @@ from ..output import (
     format_key,
     format_value,
     key_to_json,
-    print_bytes,
     print_line,
     record_to_json,
     shell_quote,
@@ -170,7 +169,7 @@ def get(
     limit: Annotated[int | None, count_option("With --prefix, print at most N records.")] = None,
     revision: Annotated[int | None, count_option("Read the state as of revision N.")] = None,
     consistency: ConsistencyOption = None,
-    raw: Annotated[bool, typer.Option("--raw", help="Print the stored bytes unchanged, except on a terminal.")] = False,
+    raw: Annotated[bool, typer.Option("--raw", help="Print the stored bytes unchanged.")] = False,
     text: Annotated[
         bool, typer.Option("--text", help="Print a string without quotes or escapes, and other values as stored.")
     ] = False,
@@ -202,13 +201,13 @@ def get(
         fail(f"key {key!r} does not exist{hint}", NOT_FOUND)
 
     if raw:
-        print_bytes(record.raw or b"")
+        sys.stdout.buffer.write(record.raw or b"")
     elif text:
         value = value_to_json(record.raw)
         content = record.raw or b""
         if isinstance(value, str):
             content = value.encode(errors="backslashreplace")
-        print_bytes(content + b"\n")
+        sys.stdout.buffer.write(content + b"\n")
     elif output_format is Format.JSON:
         fields = record_to_json(record)
         if keys_only:

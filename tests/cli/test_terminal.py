@@ -17,7 +17,7 @@ from danube_raft_cli.output import shell_quote
 from danube_raft_cli.progress import CLEAR_LINE, redraw_line
 
 BIDI_CLASSES = ("LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI")
-UNSAFE = "\u061c\u200e\u200f" + "".join(
+UNSAFE = "".join(
     character
     for character in map(chr, range(0x2100))
     if character not in "\t\n"
@@ -57,8 +57,6 @@ def run_on_terminal(run_live, live_node):
     "command",
     [
         f"get {KEY}",
-        f"get {KEY} --raw",
-        f"get {KEY} --text",
         "get /terminal/ --prefix",
         "ls /terminal",
         "history /terminal/ --prefix",
@@ -75,13 +73,20 @@ def test_terminal_receives_only_escapes(run_on_terminal, command, output_format)
 
 
 def test_json_on_terminal_has_the_value_that_a_pipe_gets(run_on_terminal, run_live):
-    for arguments in (("get", KEY), ("get", KEY, "--raw"), ("get", KEY, "-o", "json")):
+    for arguments in (("get", KEY), ("get", KEY, "-o", "json")):
         displayed = run_on_terminal(*arguments)
         piped = run_live(*arguments)
         assert json.loads(displayed) == piped.json
         assert ORDINARY in displayed
         assert "\u202e" in piped.out
     assert run_live("get", KEY, "--text").out == VALUE + "\n"
+
+
+@pytest.mark.parametrize("flag", ["--raw", "--text"])
+def test_unescaped_value_is_the_same_on_a_terminal(run_on_terminal, run_live, monkeypatch, flag):
+    monkeypatch.setattr(Screen, "buffer", io.BytesIO(), raising=False)
+    run_on_terminal("get", KEY, flag)
+    assert Screen.buffer.getvalue().decode() == run_live("get", KEY, flag).out
 
 
 def test_escapes_keep_table_columns_aligned(run_on_terminal):

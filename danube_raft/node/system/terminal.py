@@ -3,7 +3,7 @@
 Text for a terminal is escaped where it is written, so no command can omit it. Pipes and files receive it unchanged.
 
 The escapes are those of JSON. In serialized JSON, the escaped characters occur only inside strings, so the output still
-parses to the same value. Joiners and variation selectors are part of ordinary text and of emoji, and are not escaped.
+parses to the same value. Joiners, directional marks and variation selectors are ordinary text, and are not escaped.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, TextIO
 
 _UNSAFE_PATTERN = re.compile(
     r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u2028\u2029]|\r(?!\n)"  # controls, except tabs and line endings
-    r"|[\u061c\u200e\u200f\u202a-\u202e\u2066-\u206f]"  # bidirectional formatting
+    r"|[\u202a-\u202e\u2066-\u206f]"  # bidirectional embeddings, overrides and isolates
 )
 
 
