@@ -339,7 +339,9 @@ def _recover(
         "It logs the command that adds it"
     )
     if state is not None and state.backup_id:
-        print_line("         A host that has restored the same backup joins without that command")
+        print_line(
+            "         Or restore the same backup there and start the node, which then joins without that command"
+        )
     print_line(
         f"before step 2, make sure that seed_nodes on EVERY host includes this node ({config.raft_address}), or the "
         "other hosts bootstrap a separate, empty cluster"

@@ -85,7 +85,7 @@ def _is_awaited_by(info: NodeInfo, config: Config, backup_id: int | None) -> boo
 
     A member is restored in order to reset its cluster to the backup. Joining that cluster would not do so.
     """
-    if not (info.backup_id and info.configuration_index and backup_id in (None, info.backup_id)):
+    if not (info.backup_id and info.leader_id and info.configuration_index and backup_id in (None, info.backup_id)):
         return False
     configuration = unpack_configuration(info.configuration)
     is_new_address = bool(list_awaited_seeds(configuration, [config.raft_address]))
@@ -203,7 +203,8 @@ def _query_members(config: Config, addresses: list[str]) -> dict[str, NodeInfo]:
 def _running_node_error(address: str) -> ConfigInvalid:
     return ConfigInvalid(
         f"{address} is running, and its cluster may have a leader. To replace that cluster with this state, "
-        "stop all its nodes first"
+        "stop all its nodes first. If it was restored from the same backup and this node is to join it, stop it, run "
+        "this command again, and start it before this node"
     )
 
 

@@ -250,7 +250,7 @@ def ensure_cluster(
         return handler.done
 
     if identity.cluster_id:
-        may_have_siblings = has_other_seeds(config) and data_dir.read_undecided_backup_id()
+        may_have_siblings = has_other_seeds(config) and data_dir.read_undecided_restore().backup_id
         return run_phase(RestoredBootstrap) if may_have_siblings else True
     check_can_start_empty(config)
     if not has_other_seeds(config) and not is_on_this_host(config.raft_address):

@@ -63,13 +63,22 @@ def read_snapshot(
         continues_revisions=snapshot.is_from_etcd and not bump_revision,
         has_native_origin=snapshot.has_native_origin,
         cluster_id=snapshot.meta.cluster_id,
-        backup_id=_derive_backup_id(file),
+        backup_id=_digest_to_id(_hash_file(file)),
+        source_cluster_id=snapshot.meta.cluster_id or _derive_etcd_source_id(snapshot.etcd_member_ids),
     )
 
 
-def _derive_backup_id(path: Path) -> int:
+def _hash_file(path: Path) -> bytes:
     with convert_os_errors(path, "read"), path.open("rb") as file:
-        digest = hashlib.file_digest(file, "sha256").digest()
+        return hashlib.file_digest(file, "sha256").digest()
+
+
+def _derive_etcd_source_id(member_ids: tuple[bytes, ...]) -> int:
+    """etcd's snapshots have no cluster ID, so their members stand for it."""
+    return _digest_to_id(hashlib.sha256(b",".join(member_ids)).digest()) if member_ids else 0
+
+
+def _digest_to_id(digest: bytes) -> int:
     return 1 + int.from_bytes(digest) % (NODE_ID_LIMIT - 1)
 
 
@@ -159,7 +168,7 @@ def create_cluster(
                 members,
                 replaced_cluster_ids=replaced_cluster_ids,
                 recovery_ms=recovery_ms or wall_ms,
-                source_cluster_id=state.cluster_id,
+                source_cluster_id=state.source_cluster_id,
                 backup_id=state.backup_id,
             )
             packed_configuration = pack_configuration(configuration)

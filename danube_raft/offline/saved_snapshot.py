@@ -47,7 +47,8 @@ class LoadedSnapshot(NamedTuple):
     unsupported_keys: frozenset[bytes] = frozenset()
     """The keys among `unsupported`."""
     has_native_origin: bool = True
-    """As in `EtcdFile`."""
+    etcd_member_ids: tuple[bytes, ...] = ()
+    """These two are as in `EtcdFile`."""
 
     @property
     def is_from_etcd(self) -> bool:
@@ -114,6 +115,7 @@ def load_native_or_etcd_snapshot(
                 warnings=etcd_file.warnings,
                 unsupported_keys=etcd_file.unsupported_keys,
                 has_native_origin=etcd_file.has_native_origin,
+                etcd_member_ids=etcd_file.member_ids,
             )
     return LoadedSnapshot(*load_native(path, on_progress=on_progress))
 

@@ -421,17 +421,17 @@ class DataDir(LockedDir):
             self._save_identity(new_identity, has_bootstrap_record=bootstrap_record is not None)
         return new_identity
 
-    def read_undecided_backup_id(self) -> int:
-        """Return the backup from which the node was restored, if it has neither served it nor joined another cluster.
+    def read_undecided_restore(self) -> Configuration:
+        """Return the configuration that a restore has written, if the node has neither served nor joined a sibling.
 
-        Otherwise returns 0. Requires an identity. Raises Corrupt.
+        Otherwise the result has no `backup_id`. Requires an identity. Raises Corrupt.
         """
         identity = self.read_identity()
         assert identity is not None, "a boot epoch requires an identity"
         record = self.read_bootstrap_record()
         if record is None or record.initialiser != identity.node_id or self.read_boot_epoch():
-            return 0
-        return unpack_configuration(record.configuration).backup_id
+            return Configuration()
+        return unpack_configuration(record.configuration)
 
     def join_sibling(self, bootstrap_record: BootstrapRecord) -> None:
         """Set the restored state aside, and join another restore of the same backup. Durable on return.
@@ -439,7 +439,7 @@ class DataDir(LockedDir):
         The node keeps its ID, under which it has never voted or acknowledged anything. Saving the record is the commit
         point, after which `complete_sibling_join` repeats the remaining steps at the next start.
         """
-        backup_id = self.read_undecided_backup_id()
+        backup_id = self.read_undecided_restore().backup_id
         assert 0 != backup_id == unpack_configuration(bootstrap_record.configuration).backup_id, (
             "a node gives up only a restore that has not served, and only for a cluster from the same backup"
         )

@@ -136,8 +136,8 @@ class Configuration(NamedTuple):
     ignores them. A member without a row is listed under its node ID, and 0 stands for the native cluster ID.
     `replaced_cluster_ids` are the clusters that recoveries have replaced with this one, newest first. `recovery_ms`
     orders the recoveries of one cluster (`node/consensus/peers/replacement_check.py`), and is 0 if unknown.
-    `source_cluster_id` is the cluster from whose state a recovery has created this one, and `backup_id` identifies the
-    restored file (`node/siblings.py`). Each is 0 if there is none, or it is unknown.
+    In a cluster that was restored from a backup, `backup_id` is a hash of that file, and `source_cluster_id` identifies
+    the cluster that wrote it, if that is known (`node/siblings.py`). Both are 0 in other clusters.
     """
 
     members: tuple[Member, ...] = ()
@@ -193,7 +193,7 @@ class BootstrapRecord(NamedTuple):
 
 def pack_configuration(configuration: Configuration) -> bytes:
     """Pack the payload of a configuration entry. Unused later fields are omitted, as in older releases."""
-    if configuration.source_cluster_id or configuration.backup_id:
+    if configuration.backup_id:
         return codec.pack(configuration)
     if configuration.replaced_cluster_ids:
         return codec.pack(configuration[:7] if configuration.recovery_ms else configuration[:6])

@@ -8,6 +8,8 @@ import pytest
 
 from danube_raft import MetadataStore
 from danube_raft.errors import ClusterReplaced, DanubeRaftError
+from danube_raft.storage.cluster_key_file import save_delivered_keys
+from danube_raft.wire.credentials import ClusterKey
 from tests.support.credentials.peer_ca import PeerCa
 from tests.support.etcd.hosts import DANUBE_RAFT, Hosts, encode
 from tests.support.nodes.real_cluster import RealCluster
@@ -94,6 +96,18 @@ def test_restored_nodes_form_one_cluster(tmp_path, protection, order):
         await_one_cluster(cluster, cluster.nodes)
 
 
+def test_key_of_an_interrupted_first_start_gives_way(tmp_path):
+    backup = plant_backup(tmp_path / "saved")
+    with new_cluster(tmp_path, "certificates", nodes=2) as cluster:
+        interrupted, other = cluster.nodes
+        for node in cluster.nodes:
+            restore(node, backup)
+        save_delivered_keys(interrupted.data_dir, (ClusterKey(bytes(range(32)), bytes(range(32))),))
+        other.start()
+        interrupted.start()
+        await_one_cluster(cluster, cluster.nodes)
+
+
 def test_running_restore_accepts_only_a_new_host_with_its_backup(tmp_path):
     backup = plant_backup(tmp_path / "saved")
     with new_cluster(tmp_path, "key") as cluster:
@@ -126,7 +140,7 @@ def test_earlier_restore_exits_after_a_partition(tmp_path, other_value):
 
         cluster.heal()
         assert earlier.process.wait(START_S) == ClusterReplaced.exit_code
-        assert earlier.count_in_log("a later recovery that runs at the seed node")
+        assert earlier.count_in_log("another recovery that runs at the seed node")
         assert (earlier.data_dir / "replaced.json").exists()
         assert (earlier.data_dir / "log").exists()
         assert call(cluster, later, lambda store: store.get("/owner")).value == later.name

@@ -5,7 +5,7 @@ with the name of each change, before and after the change is durable, and may ra
 """
 
 from danube_raft.storage.data_dir import SavedIdentity
-from danube_raft.wire.entry import unpack_configuration
+from danube_raft.wire.entry import Configuration, unpack_configuration
 
 
 class MemoryDataDir:
@@ -41,13 +41,17 @@ class MemoryDataDir:
         self._on_step("after join")
         return self._identity
 
-    def read_undecided_backup_id(self):
+    def read_undecided_restore(self):
         record = self._bootstrap_record
         is_undecided = record is not None and record.initialiser == self._identity.node_id and not self.boot_epoch
-        return unpack_configuration(record.configuration).backup_id if is_undecided else 0
+        return unpack_configuration(record.configuration) if is_undecided else Configuration()
 
     def join_sibling(self, bootstrap_record):
-        assert 0 != self.read_undecided_backup_id() == unpack_configuration(bootstrap_record.configuration).backup_id
+        assert (
+            0
+            != self.read_undecided_restore().backup_id
+            == unpack_configuration(bootstrap_record.configuration).backup_id
+        )
         self._on_step("before join")
         self._bootstrap_record = bootstrap_record
         self._identity = self._identity._replace(cluster_id=bootstrap_record.cluster_id)

@@ -123,7 +123,7 @@ class RestoredHost:
     def start(self):
         if self.is_up or self.exit_message:
             return
-        if self.data_dir.read_undecided_backup_id():
+        if self.data_dir.read_undecided_restore().backup_id:
             self._run(UndecidedNode(self))
         else:
             self.boot()
@@ -203,7 +203,6 @@ class RestoreWorld(SteppedCluster):
             if host.has_served_own_recovery:
                 assert host.cluster_id == host.own_cluster_id, "a node has discarded a recovery that has served"
             assert host.cluster_id in {host.own_cluster_id, *served_ids}, "a node has joined a cluster that never ran"
-        if served_hosts:
-            latest = max(served_hosts, key=lambda host: (host.configuration.recovery_ms, host.own_cluster_id))
-            exited_ids = {host.cluster_id for host in self.hosts if host.exit_message}
-            assert latest.own_cluster_id not in exited_ids, "the latest recovery has stopped"
+        if len(served_ids) == 2:
+            exited_ids = {host.cluster_id for host in served_hosts if host.exit_message}
+            assert exited_ids != served_ids, "two recoveries have stopped each other"

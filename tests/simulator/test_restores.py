@@ -4,9 +4,9 @@ from itertools import permutations
 
 import pytest
 
-from danube_raft.node.bootstrap.restored import REPLY_WAIT_MS, SIBLING_SILENCE_MS
+from danube_raft.node.bootstrap.restored import ELECTION_WAIT_MS, REPLY_WAIT_MS, SIBLING_SILENCE_MS
 from danube_raft.node.consensus.membership.discovery import SEED_QUERY_INTERVAL_MS
-from tests.simulator.restores import BACKUP_ID, MAX_CLOSED_PORT_MS, RestoreWorld
+from tests.simulator.restores import BACKUP_ID, MAX_CLOSED_PORT_MS, SOURCE_CLUSTER_ID, RestoreWorld
 from tests.support.suite.seeds import series
 
 SEEDS = (1, 2, 3)
@@ -44,7 +44,7 @@ def test_node_that_starts_as_another_decides_does_not_serve_too(seed, delay_ms):
     world.run_until(lambda: world.is_one_cluster(hosts))
 
 
-@pytest.mark.parametrize("seed", series(8, long=400))
+@pytest.mark.parametrize("seed", series([*range(8), 2047, 2144, 2293], long=400))
 def test_one_recovery_goes_on_after_partitions_and_crashes(seed):
     world, hosts = restore_all(seed)
     rng = world.random
@@ -61,12 +61,21 @@ def test_one_recovery_goes_on_after_partitions_and_crashes(seed):
     for host in hosts:
         host.crash_probability = 0
         host.start()
-    world.run_until(lambda: world.is_one_cluster([host for host in hosts if not host.exit_message]))
+
+    def has_one_survivor():
+        # A node whose join was under way may stay up, without a quorum, after the first node of its cluster has exited.
+        stopped_ids = {host.cluster_id for host in hosts if host.exit_message}
+        remnants = [host for host in hosts if host.cluster_id in stopped_ids and host.is_up]
+        survivors = [host for host in hosts if host.cluster_id not in stopped_ids]
+        has_remnant_leader = any(not host.serving_node or host.serving_node.status()["leader_id"] for host in remnants)
+        return survivors and world.is_one_cluster(survivors) and not has_remnant_leader
+
+    world.run_until(has_one_survivor)
     if sum(host.has_served_own_recovery for host in hosts) == 1:
         assert world.is_one_cluster(hosts)
 
 
-@pytest.mark.parametrize("backup_id", [BACKUP_ID, BACKUP_ID + 1, 0], ids=["same", "other", "data-directory"])
+@pytest.mark.parametrize("backup_id", [BACKUP_ID, BACKUP_ID + 1], ids=["same", "other"])
 @pytest.mark.parametrize("later_ms", [5, 6])
 def test_earlier_recovery_exits_when_two_have_served(backup_id, later_ms):
     world = RestoreWorld(1)
@@ -77,7 +86,7 @@ def test_earlier_recovery_exits_when_two_have_served(backup_id, later_ms):
     world.cut_links = set()
     world.run_for(MEETING_MS)
     ((message, survivor),) = [(one.exit_message, other) for one, other in permutations(hosts) if one.exit_message]
-    assert f"a later recovery that runs at the seed node {survivor.address}" in message
+    assert f"another recovery that runs at the seed node {survivor.address}" in message
     assert not survivor.serving_node.status()["other_cluster"]
 
 
@@ -166,20 +175,50 @@ def test_restored_member_replaces_a_cluster_without_quorum():
     for host in lost_hosts:
         host.stop()
     world.run_for(5_000)
-    serve_alone(world, world.restore(3, SEEDS, recovery_ms=9))
-    world.run_until(lambda: survivor.exit_message, MEETING_MS)
+    world.restore(3, SEEDS, recovery_ms=9).start()
+    world.run_until(lambda: survivor.exit_message and world.is_one_cluster(world.hosts[-1:]), 2 * ELECTION_WAIT_MS)
 
 
-def test_new_host_waits_for_a_cluster_without_leader():
+def test_restore_that_replaces_a_stopped_cluster_does_not_join_it():
+    world = RestoreWorld(1)
+    hosts = [world.restore(number, SEEDS, replaced_cluster_ids=(SOURCE_CLUSTER_ID,)) for number in SEEDS]
+    for host in hosts:
+        host.start()
+    world.run_until(lambda: world.is_one_cluster(hosts))
+    hosts.pop().stop()
+    world.await_leader()
+    serve_alone(world, world.restore(3, SEEDS, recovery_ms=9, replaced_cluster_ids=(SOURCE_CLUSTER_ID,)))
+    world.run_until(lambda: all(host.exit_message for host in hosts), MEETING_MS)
+
+
+def form_cluster_of_two():
     world, hosts = RestoreWorld(1), []
     for number in (1, 2):
         hosts.append(world.restore(number, SEEDS))
         hosts[-1].start()
     world.run_until(lambda: world.is_one_cluster(hosts))
+    return world, hosts
+
+
+@pytest.mark.parametrize("recovery_ms", [0, 9], ids=["earlier", "later"])
+def test_latecomer_exits_only_once_the_grown_cluster_has_a_leader(recovery_ms):
+    world, hosts = form_cluster_of_two()
+    for host in hosts:
+        host.stop()
+    serve_alone(world, latecomer := world.restore(3, SEEDS, recovery_ms=recovery_ms))
+    hosts[0].start()
+    world.run_for(2 * MEETING_MS)
+    assert not latecomer.exit_message
+    hosts[1].start()
+    world.run_until(lambda: latecomer.exit_message and world.is_one_cluster(hosts))
+
+
+def test_new_host_waits_for_an_election():
+    world, hosts = form_cluster_of_two()
     hosts[0].stop()
     world.run_for(5_000)
     hosts.append(world.restore(3, SEEDS, recovery_ms=9))
     hosts[2].start()
-    world.run_for(2 * SIBLING_SILENCE_MS)
+    world.run_for(ELECTION_WAIT_MS // 2)
     hosts[0].start()
     world.run_until(lambda: world.is_one_cluster(hosts))

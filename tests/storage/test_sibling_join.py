@@ -75,7 +75,7 @@ def test_interrupted_join_is_undone_or_completed(restored, tmp_path):
 
         with start(path) as data_dir:
             has_joined = data_dir.read_identity().cluster_id == SIBLING_CLUSTER_ID
-            assert bool(data_dir.read_undecided_backup_id()) == data_dir.has_log() == (not has_joined)
+            assert bool(data_dir.read_undecided_restore().backup_id) == data_dir.has_log() == (not has_joined)
         kept_path = path / "set-aside" if has_joined else path
         assert all(hash_files(kept_path / name) == hash_files(original / name) for name in ("log", "snapshots"))
         assert (MarkFile(path / FILE_NAME).read_mark().position == DurableMark().position) == has_joined
@@ -89,6 +89,6 @@ def test_node_that_has_booted_never_gives_up_its_files(restored):
     path, record = restored
     with start(path) as data_dir:
         data_dir.next_boot_epoch()
-        assert not data_dir.read_undecided_backup_id()
+        assert not data_dir.read_undecided_restore().backup_id
         with pytest.raises(AssertionError, match="has not served"):
             data_dir.join_sibling(record)

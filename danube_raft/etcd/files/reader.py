@@ -71,6 +71,8 @@ class EtcdFile(NamedTuple):
     unsupported_keys: frozenset[bytes]
     has_native_origin: bool
     """Whether danube-raft wrote the file, or a snapshot from which its etcd was restored."""
+    member_ids: tuple[bytes, ...] = ()
+    """The keys of the bucket of etcd's members, sorted."""
 
 
 def read_etcd_file(
@@ -225,6 +227,7 @@ class _MachineBuilder:
             warnings=tuple(self._warnings),
             unsupported_keys=self._unsupported_keys,
             has_native_origin=file.has_bucket(supplement.BUCKET),
+            member_ids=tuple(key for key, _ in file.items(buckets.MEMBERS)),
         )
 
     def _warn_about_file_integrity(self) -> None:

@@ -13,7 +13,8 @@ Invariants:
    address leads to this node, and not to another host with the same settings.
 
 A seed that is silent for `REPLY_WAIT_MS` counts as absent, because a restore on one host must not wait for the others.
-If that seed has served too, one of the two recoveries exits when they meet.
+If that seed has served too, one of the two recoveries exits when they meet. A sibling that this restore is meant to
+replace does not count either: one that has lost its quorum, or one that `node recover` has found stopped on this host.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from danube_raft.config.peer_urls import MemberUrls, rows_with_several_urls
 from danube_raft.node.boot import Identity, pack_bootstrap_configuration, reply_to_prepare_init
 from danube_raft.node.bootstrap.seeds import Seed, Seeds
 from danube_raft.node.handler import PEERS, FromPeer, Handler, SendFailed, ToPeer
-from danube_raft.node.siblings import has_member_at, is_mutual_seed, may_have_removed
+from danube_raft.node.siblings import has_member_at, is_mutual_seed, is_replaced, may_have_removed
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import peer
 from danube_raft.wire.entry import VOTER, BootstrapRecord, Configuration, Member, unpack_configuration
@@ -36,6 +37,8 @@ REPLY_WAIT_MS = 2_000
 """How long a seed may take for its first reply. A running node's port is closed while it starts its processes."""
 SIBLING_SILENCE_MS = 10_000
 """How long a sibling that has replied may be silent before it counts as absent."""
+ELECTION_WAIT_MS = 10_000
+"""How long after this node's start a sibling may lack a leader before it counts as having lost its quorum."""
 LOG_INTERVAL_MS = 10_000
 
 log = logging.getLogger("danube_raft.forming")
@@ -43,6 +46,13 @@ log = logging.getLogger("danube_raft.forming")
 
 def _read_configuration(info: peer.NodeInfo) -> Configuration:
     return unpack_configuration(info.configuration) if info.configuration else Configuration()
+
+
+def _lacks_quorum(info: peer.NodeInfo) -> bool:
+    """Whether the node has no leader, although it has loaded its log and is not about to elect itself."""
+    if info.leader_id or not info.latest_configuration:
+        return False
+    return unpack_configuration(info.latest_configuration).voters != (info.node_id,)
 
 
 class RestoredBootstrap(Handler):
@@ -57,7 +67,8 @@ class RestoredBootstrap(Handler):
         member_urls: MemberUrls = (),
     ) -> None:
         identity = data_dir.read_identity()
-        self._backup_id = data_dir.read_undecided_backup_id()
+        self._configuration = data_dir.read_undecided_restore()
+        self._backup_id = self._configuration.backup_id
         assert identity is not None, "a restored node has an identity"
         assert self._backup_id, "a node that has served never queries its seeds for another cluster"
         super().__init__()
@@ -73,7 +84,7 @@ class RestoredBootstrap(Handler):
         """The sibling to which this node yields, or else this node."""
         self._querying_cluster_ids: set[int] = set()
         self._nonce = 1 + random_below(1 << 61)
-        self._reply_deadline: int | None = None
+        self._started_at: int | None = None
         self._next_log_at = 0
 
     def receive(self, edge: str, message: Any, now: int) -> None:
@@ -91,15 +102,15 @@ class RestoredBootstrap(Handler):
         """Send the requests that are due, and decide if that is possible."""
         if self.done:
             return
-        if self._reply_deadline is None:
-            self._reply_deadline = now + REPLY_WAIT_MS
+        if self._started_at is None:
+            self._started_at = now
         for seed in self._seeds.others:
             if now >= seed.next_request_at:
                 self._nonce += 1
                 seed.record_request(self._nonce, now)
                 self.outbox.append((seed.edge, ToPeer(self._build_header(0), peer.GetNodeInfo(self._nonce))))
 
-        wait_reason = self._decide(is_reply_overdue=now >= self._reply_deadline, now=now)
+        wait_reason = self._decide(now - self._started_at, now)
         if wait_reason and (wait_reason != self.wait_reason or now >= self._next_log_at):
             self._next_log_at = now + LOG_INTERVAL_MS
             log.info("%s", wait_reason)
@@ -146,11 +157,11 @@ class RestoredBootstrap(Handler):
 
     # ---------------------------------------------------------------- the decision
 
-    def _decide(self, *, is_reply_overdue: bool, now: int) -> str:
+    def _decide(self, waited_ms: int, now: int) -> str:
         """Return what the node waits for; empty if it has joined a sibling, or is to serve its own recovery."""
         siblings = self._list_siblings(now)
-        if is_reply_overdue:
-            siblings = [(seed, info) for seed, info in siblings if not self._has_lost_quorum(info)]
+        if waited_ms >= ELECTION_WAIT_MS:
+            siblings = [(seed, info) for seed, info in siblings if not _lacks_quorum(info)]
         if decided_siblings := [info for _, info in siblings if not info.is_undecided]:
             return self._join_sibling(decided_siblings)
 
@@ -161,9 +172,16 @@ class RestoredBootstrap(Handler):
             if not has_yielded:
                 return f"waiting for {info.raft_addr}, which was restored from the same backup, to serve or to join"
 
-        if not is_reply_overdue and any(seed.info is None for seed in self._seeds.others):
+        if waited_ms < REPLY_WAIT_MS and any(seed.info is None for seed in self._seeds.others):
             return "querying the seed nodes for a cluster that was restored from the same backup"
-        log.info("no seed node serves this backup, so this node serves it as cluster %d", self._identity.cluster_id)
+        silent_addresses = [seed.address for seed in self._seeds.others if not seed.has_recent_reply(now)]
+        log.info(
+            "found no seed node that serves this backup, so this node serves it as cluster %d%s",
+            self._identity.cluster_id,
+            f"; down, unreachable or with another cluster key: {', '.join(silent_addresses)}"
+            if silent_addresses
+            else "",
+        )
         return ""
 
     def _list_siblings(self, now: int) -> list[tuple[Seed, peer.NodeInfo]]:
@@ -176,12 +194,14 @@ class RestoredBootstrap(Handler):
             and info.backup_id == self._backup_id
             and is_mutual_seed(self._seeds.addresses, address, seed.address, info, is_own_seed=self._seeds.has_own_node)
             and not may_have_removed(_read_configuration(info), address)
+            and not self._is_reset_of(info)
         ]
 
-    def _has_lost_quorum(self, info: peer.NodeInfo) -> bool:
-        """Whether this node was restored in place of a member of a leaderless cluster, which it is meant to replace."""
-        configuration = unpack_configuration(info.latest_configuration) if info.latest_configuration else None
-        return not info.leader_id and bool(configuration and has_member_at(configuration, self._own_member.raft_addr))
+    def _is_reset_of(self, info: peer.NodeInfo) -> bool:
+        """Whether this node was restored on a member's host, in order to reset that cluster to the backup."""
+        configuration = _read_configuration(info)
+        is_replacement = is_replaced(info.cluster_id, configuration, self._identity.cluster_id, self._configuration)
+        return is_replacement and has_member_at(configuration, self._own_member.raft_addr)
 
     def _join_sibling(self, siblings: list[peer.NodeInfo]) -> str:
         """Join the latest recovery among these, if it is ready. Returns what the node waits for."""
@@ -189,7 +209,7 @@ class RestoredBootstrap(Handler):
         self._preferred_node_id = info.node_id
         name = f"cluster {info.cluster_id} at {info.raft_addr}, which was restored from the same backup,"
         if not (info.leader_id and info.configuration_index):
-            return f"waiting for {name} to elect a leader. To replace that cluster instead, stop all its nodes"
+            return f"waiting for {name} to elect a leader"
         if info.cluster_id not in self._querying_cluster_ids:
             return (
                 f"waiting for {name} to reach this node at {self._own_member.raft_addr}. "

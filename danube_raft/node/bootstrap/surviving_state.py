@@ -58,7 +58,8 @@ class SurvivingState(NamedTuple):
     cluster_id: int = 0
     """The cluster that had this state; 0 if it was etcd."""
     backup_id: int = 0
-    """A hash of the file that had this state; 0 if it comes from a data directory."""
+    source_cluster_id: int = 0
+    """These two are as in `Configuration`, and 0 if the state comes from a data directory."""
 
     def describe(self) -> list[str]:
         """Describe the state for an operator who has to decide whether it is good enough."""

@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from danube_raft.config import Config
+from danube_raft.config.native_ports import has_other_seeds
 from danube_raft.config.peer_urls import MemberUrls, check_can_start_empty, list_dial_addresses
 from danube_raft.errors import Fatal
 from danube_raft.node.certificate_check import check_certificates
@@ -48,7 +49,7 @@ def start_key_delivery(
     directory = Path(config.data_dir)
     identity = data_dir.read_identity()
     assert identity is not None, "a locked data directory has an identity"
-    backup_id = data_dir.read_undecided_backup_id()
+    backup_id = data_dir.read_undecided_restore().backup_id if has_other_seeds(config) else 0
     if not identity.cluster_id:
         check_can_start_empty(config)
         addresses = config.seed_nodes

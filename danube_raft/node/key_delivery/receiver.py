@@ -12,9 +12,11 @@ import secrets
 import selectors
 import socket
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -66,9 +68,12 @@ def await_cluster_keys(
 
     `addresses` are the Raft addresses of all nodes that share the key. `on_wait` receives the reason for waiting. The
     result is empty if one of `stop_descriptors` became readable first. Raises PortInUse, ConfigInvalid or DiskFailed.
+
+    `backup_id` is set for a restored node that may have siblings, whose key then replaces the saved one.
     """
-    if keys := read_delivered_keys(directory):
-        return keys
+    saved_keys = read_delivered_keys(directory)
+    if saved_keys and not backup_id:
+        return saved_keys
 
     addresses = tuple(addresses) or (config.raft_address,)
     agreement = KeyAgreement(
@@ -82,7 +87,7 @@ def await_cluster_keys(
         optional_node_count,
         backup_id,
     )
-    receiver = _KeyReceiver(config, agreement)
+    receiver = _KeyReceiver(config, agreement, saved_keys)
     wait_log = new_limited_log()
 
     with ExitStack() as exit_stack:
@@ -104,8 +109,9 @@ def await_cluster_keys(
                 on_wait(wait_reason)
                 wait_log.log_once(logging.INFO, wait_reason, monotonic_ms())
 
-    save_delivered_keys(directory, keys)
-    log.info("%s", receiver.key_origin)
+    if keys != saved_keys:
+        save_delivered_keys(directory, keys)
+        log.info("%s", receiver.key_origin)
     return keys
 
 
@@ -122,11 +128,13 @@ def _listen(address: str) -> socket.socket:
 class _KeyReceiver:
     """The threads that drive a `KeyAgreement`."""
 
-    def __init__(self, config: Config, agreement: KeyAgreement) -> None:
+    def __init__(self, config: Config, agreement: KeyAgreement, saved_keys: tuple[ClusterKey, ...]) -> None:
         self.agreement = agreement
         self.wait_reason = ""
         self.key_origin = "generated the cluster key"
         self._config = config
+        self._saved_keys = saved_keys
+        self._last_failure_time = 0.0
         self._lock = threading.Lock()
         self._is_closed = threading.Event()
         self._failure_log = new_limited_log()
@@ -181,6 +189,7 @@ class _KeyReceiver:
         except (OSError, HttpReceived):
             pass
         except ChannelFailed as error:
+            self._last_failure_time = time.monotonic()
             if not self._is_closed.is_set():
                 failure = f"a TLS connection from {source_ip} to the Raft port failed: {error}"
                 self._failure_log.log_once(logging.WARNING, failure, monotonic_ms())
@@ -214,10 +223,14 @@ class _KeyReceiver:
     # ---------------------------------------------------------------- connections to other nodes
 
     def run_attempts(self) -> None:
-        greeting = self.agreement.greeting
-        if greeting.backup_id and greeting.extra_addresses:
+        if self.agreement.greeting.backup_id:
             self.wait_reason = "waiting for the cluster key: a seed node may have been restored from the same backup"
-            await_sibling_key(greeting, lambda address: self._exchange(address, None), self._is_closed)
+            fetch_greeting = partial(self._exchange, request=None)
+            await_sibling_key(self.agreement.greeting, fetch_greeting, lambda: self._last_failure_time, self._is_closed)
+        if self._saved_keys:
+            with self._lock:
+                self.agreement.keys = self.agreement.keys or self._saved_keys
+            return
         while not self._is_closed.is_set():
             reason = self._attempt_generation()
             self.wait_reason = f"waiting for the cluster key: {reason}" if reason else ""

@@ -2,6 +2,8 @@
 
 A sibling that has a key delivers it. Among siblings without a key, the lowest address generates it. Each seed has its
 own thread, so that a host that drops packets delays nothing.
+
+A node that has a key from an interrupted start waits too, because a sibling may have served with another key since.
 """
 
 from __future__ import annotations
@@ -31,11 +33,15 @@ def _is_preceded(own_greeting: KeyWanted, greeting: KeyWanted) -> bool:
 
 
 def await_sibling_key(
-    own_greeting: KeyWanted, fetch_greeting: Callable[[str], DeliveryMessage | str], is_closed: threading.Event
+    own_greeting: KeyWanted,
+    fetch_greeting: Callable[[str], DeliveryMessage | str],
+    read_last_failure_time: Callable[[], float],
+    is_closed: threading.Event,
 ) -> None:
     """Return when no sibling is expected to deliver a key, or `is_closed` is set.
 
-    `fetch_greeting` returns the greeting at an address, or the reason why there is none.
+    `fetch_greeting` returns the greeting at an address, or the reason why there is none. `read_last_failure_time`
+    returns the monotonic time at which a TLS connection to this node has last failed, or 0.
     """
     started_at = time.monotonic()
     deadlines = dict.fromkeys(own_greeting.extra_addresses, started_at + REPLY_WAIT_S)
@@ -46,8 +52,9 @@ def await_sibling_key(
             if isinstance(response, KeyWanted) and _is_preceded(own_greeting, response):
                 deadlines[address] = time.monotonic() + DELIVERY_WAIT_S
             elif response == ListenerKind.NODE_WITH_KEY.value:
-                # It may belong to any cluster, so the wait must end.
-                deadlines[address] = max(deadlines[address], started_at + DELIVERY_WAIT_S)
+                # It may belong to any cluster, so the wait ends unless a certificate seems to prevent its delivery.
+                deadline = max(started_at, read_last_failure_time()) + DELIVERY_WAIT_S
+                deadlines[address] = max(deadlines[address], deadline)
             is_closed.wait(QUERY_INTERVAL_S)
 
     for address in deadlines:

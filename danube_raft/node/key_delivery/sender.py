@@ -125,16 +125,18 @@ class KeySender:
         is_required = address in self._list_recipients().addresses
         has_key = cause == ListenerKind.NODE_WITH_KEY.value
         self._other_key_counts[address] = self._other_key_counts[address] + 1 if has_key else 0
-        if has_key:
-            is_suspect = not is_required and self._other_key_counts[address] > ATTEMPTS_BEFORE_OTHER_KEY_WARNING
+        if not is_required:
+            # Anything may run at a seed that has never been a member, so only a second cluster there is reported.
+            is_suspect = self._other_key_counts[address] > ATTEMPTS_BEFORE_OTHER_KEY_WARNING
             cause = _OTHER_KEY_CAUSE if is_suspect else ""
+        elif has_key:
+            cause = ""
 
         # A single attempt can fail harmlessly, because a starting node closes and reopens its port.
         is_persistent = cause and cause == self._last_cause_by_address.get(address)
         self._last_cause_by_address[address] = cause
         failure = f"cannot deliver the cluster key to {address}: {cause}" if is_persistent else ""
-        # Anything may run at a seed that has never been a member, so that is no fault of this cluster.
-        self._failure_by_address[address] = failure if is_required else ""
+        self._failure_by_address[address] = failure
         if failure:
             self._failure_log.log_once(logging.WARNING, failure, monotonic_ms())
 

@@ -8,8 +8,8 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid
-from danube_raft.node.consensus.peers.replacement_check import is_replaced
 from danube_raft.node.key_delivery.listeners import ListenerKind
+from danube_raft.node.siblings import is_replaced
 from danube_raft.wire.entry import VOTER, Configuration, EtcdMember, Member, pack_configuration
 from danube_raft.wire.peer import NodeInfo
 from danube_raft_cli.commands import recovery_seeds

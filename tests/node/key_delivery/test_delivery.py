@@ -480,10 +480,10 @@ def test_revocation_list_is_read_completely_or_rejected(certificates, tmp_path):
 @pytest.mark.parametrize(
     ("message", "golden_hex"),
     [
-        (key_delivery.KeyWanted(b"t", ("a:1",), True, 7, ("b:1",)), "00119600c4017491a3613a31c30791a3623a31"),
+        (key_delivery.KeyWanted(b"t", ("a:1",), True, 7, ("b:1",), 8), "00129700c4017491a3613a31c30791a3623a3108"),
         (key_delivery.CertificateRejected("r"), "00049201a172"),
         (key_delivery.ConfirmNoKey(b"t"), "00059202c40174"),
-        (key_delivery.DeliverKey(b"t", "k", 7), "00089403c40174a16b07"),
+        (key_delivery.DeliverKey(b"t", "k", 7, 8), "00099503c40174a16b0708"),
         (key_delivery.TicketReply(True), "00039204c3"),
     ],
 )
@@ -498,7 +498,9 @@ def test_messages_have_stable_bytes_and_survive_fuzzing(message, golden_hex):
 
 
 def test_messages_of_earlier_releases_name_no_cluster():
-    assert key_delivery.unpack(bytes.fromhex("9400c4017491a3613a31c3")) == (b"t", ("a:1",), True, 0, ())
-    assert key_delivery.unpack(bytes.fromhex("9303c40174a16b")) == (b"t", "k", 0)
+    assert key_delivery.unpack(bytes.fromhex("9400c4017491a3613a31c3")) == (b"t", ("a:1",), True, 0, (), 0)
+    assert key_delivery.unpack(bytes.fromhex("9600c4017491a3613a31c30791a3623a31"))[3:] == (7, ("b:1",), 0)
+    assert key_delivery.unpack(bytes.fromhex("9303c40174a16b")) == (b"t", "k", 0, 0)
+    assert key_delivery.unpack(bytes.fromhex("9403c40174a16b07")) == (b"t", "k", 7, 0)
     with pytest.raises(Malformed):
         key_delivery.unpack(bytes.fromhex("9203c40174"))

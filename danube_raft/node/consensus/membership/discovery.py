@@ -444,7 +444,9 @@ class Discovery(Collaborator):
         configuration = self._newest_configuration(core)
         if last_change := _find_last_change(configuration, address):
             return last_change.action != "removed"
-        if len(configuration.history) < MAX_MEMBER_HISTORY:
+        # Under etcd's rules, such a seed comes from `--initial-cluster`, which may be stale and has no other effect.
+        is_only_awaited = self._config.access_policy.trusts_stored_peer_urls and address in self._list_awaited_seeds()
+        if len(configuration.history) < MAX_MEMBER_HISTORY and not is_only_awaited:
             return True
         # Later changes may have displaced the removal, and a removed node often remains in `seed_nodes` for years.
         return _is_related(self._identity.cluster_id, configuration, address, info)

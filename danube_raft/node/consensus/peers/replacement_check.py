@@ -5,7 +5,7 @@ Invariant: a node exits if, and only if, it dials one of these:
 1. A member, and reaches a node that advertises that member's address, and whose cluster *replaces* this node's cluster.
    A cluster replaces those in its `replaced_cluster_ids`, and every other recovery of one of them that has a lower
    `recovery_ms`.
-2. A seed that lists this node, and whose cluster is a later sibling of this node's cluster (`siblings.py`).
+2. A seed that lists this node, and whose cluster is a sibling to which this node's must give way (`siblings.py`).
 
 - A trial restore or a staging copy never stops a node. It lists no cluster (`cli/commands/recovery_seeds.py`), and it
   does not have a member's address. Either is enough. It is no seed either, and nothing that it sends unrequested
@@ -26,26 +26,15 @@ from danube_raft.errors import ClusterReplaced
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.peers.address_queries import AddressQueries
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes
-from danube_raft.node.siblings import is_earlier_sibling, is_mutual_seed, may_have_removed
+from danube_raft.node.siblings import is_mutual_seed, is_replaced, must_give_way
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
-from danube_raft.wire.entry import MAX_REPLACED_CLUSTERS, Configuration, unpack_configuration
+from danube_raft.wire.entry import MAX_REPLACED_CLUSTERS, unpack_configuration
 from danube_raft.wire.status import ConsensusStatus
 
 QUERY_INTERVAL_MS = 1_000
 REPLACEMENT_QUERY_NONCE = 2
 """Marks the replies that discovery ignores, so that a stranger at a dead member's address makes no node unready."""
-
-
-def is_replaced(cluster_id: int, configuration: Configuration, other_id: int, other: Configuration) -> bool:
-    """Whether the other cluster replaces the first."""
-    if cluster_id in other.replaced_cluster_ids:
-        return True
-    if other_id in configuration.replaced_cluster_ids:
-        return False
-    is_later_recovery = 0 < configuration.recovery_ms < other.recovery_ms
-    has_common_origin = not set(configuration.replaced_cluster_ids).isdisjoint(other.replaced_cluster_ids)
-    return is_later_recovery and has_common_origin
 
 
 class ReplacementCheck(Collaborator):
@@ -89,8 +78,8 @@ class ReplacementCheck(Collaborator):
         other = info.cluster_id, other_configuration
 
         is_listed_seed = is_mutual_seed(self._seeds, self._address, dialed_address, info, is_own_seed=self._is_own_seed)
-        is_other_replaced = is_replaced(*other, *own) or (is_listed_seed and is_earlier_sibling(*other, *own))
-        if is_other_replaced and info.cluster_id not in self.list_replaced_ids():
+        is_other_giving_way = is_listed_seed and must_give_way(*other, *own, has_other_leader=True)
+        if (is_replaced(*other, *own) or is_other_giving_way) and info.cluster_id not in self.list_replaced_ids():
             self._found_ids = (info.cluster_id, *self._found_ids)[:MAX_REPLACED_CLUSTERS]
 
         addresses = normalize_addresses((dialed_address, info.raft_addr))
@@ -100,8 +89,10 @@ class ReplacementCheck(Collaborator):
         )
         if has_member_address and is_replaced(*own, *other):
             raise self._replaced_error(info, f"which runs at the member address {dialed_address}")
-        if is_listed_seed and is_earlier_sibling(*own, *other) and not may_have_removed(configuration, info.raft_addr):
-            raise self._replaced_error(info, f"a later recovery that runs at the seed node {dialed_address}")
+        # A joining node's configuration may be from before its cluster has grown.
+        is_member = configuration.member(self._identity.node_id) is not None
+        if is_listed_seed and is_member and must_give_way(*own, *other, has_other_leader=bool(info.leader_id)):
+            raise self._replaced_error(info, f"another recovery that runs at the seed node {dialed_address}")
 
     def _replaced_error(self, info: peer.NodeInfo, description: str) -> ClusterReplaced:
         return ClusterReplaced(
