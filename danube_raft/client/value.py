@@ -21,10 +21,22 @@ def _parse_number(text: str) -> float | int:
     return int(value) if value.is_integer() else value
 
 
+def _build_object(members: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Build a JSON object. Raises ValueError for a duplicate name, because one of the values would be lost."""
+    json_object: dict[str, Any] = {}
+    for name, value in members:
+        if name in json_object:
+            raise ValueError(f"two keys of a dict both become the string {name!r}")
+        json_object[name] = value
+    return json_object
+
+
 # These are not attributes of the codec, because records refer to it and they cannot be copied or pickled.
 _encode_json = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode
+_encode_unsorted_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False).encode
 _decode_json = json.JSONDecoder().decode
 _decode_json_normalizing_numbers = json.JSONDecoder(parse_float=_parse_number).decode
+_decode_json_rejecting_duplicates = json.JSONDecoder(object_pairs_hook=_build_object).decode
 
 
 class Codec(Protocol):
@@ -55,7 +67,13 @@ class JsonCodec:
     def encode(self, value: Any) -> bytes:
         """Encode a value as JSON. Raises InvalidArgument if JSON cannot represent it."""
         try:
-            return _encode_json(value).encode()
+            try:
+                text = _encode_json(value)
+            except TypeError:
+                # `json` sorts keys before it converts them to strings, which fails for keys such as 404 and "default".
+                # Converting first in every case would change the bytes of {2: …, 10: …}, which nodes compare.
+                text = _encode_json(_decode_json_rejecting_duplicates(_encode_unsorted_json(value)))
+            return text.encode()
         except (TypeError, ValueError, RecursionError) as error:
             raise InvalidArgument(
                 f"cannot encode the value as JSON: {error}. Convert it first, or use a custom codec: "

@@ -107,7 +107,7 @@ def test_key_prefix_and_counter_builders_have_name_attribute():
     "value",
     [
         datetime.now(UTC), Decimal(1), uuid4(), {1}, b"a", RECORD, {"a": [datetime.now(UTC)]},
-        float("nan"), {1: 1, "a": 1},
+        float("nan"), {1: 1, "1": 1},
     ],
     ids=lambda value: type(value).__name__,
 )  # fmt: skip
