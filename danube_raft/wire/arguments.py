@@ -5,6 +5,9 @@ None or a replacement for the value: a key given as bytes is converted to its ca
 
 Validators are pure, and behave identically on every replica. Their messages never quote the value, which may be
 arbitrarily large or deeply nested.
+
+A client validates its requests before it packs them, so a string may be of a subclass of `str`, such as a `StrEnum`.
+`isinstance` would also accept proxies of strings, which MessagePack cannot pack.
 """
 
 from __future__ import annotations
@@ -87,7 +90,7 @@ def check_lock_name(arg_name: str, value: Any) -> None:
 
 
 def _check_text_key(arg_name: str, value: Any, max_bytes: int = MAX_KEY_BYTES) -> None:
-    if type(value) is not str:
+    if not issubclass(type(value), str):
         raise InvalidArgument(f"{arg_name} must be a string")
     check_prefix(arg_name, value, max_bytes)
     check_key(arg_name, value)
@@ -95,7 +98,7 @@ def _check_text_key(arg_name: str, value: Any, max_bytes: int = MAX_KEY_BYTES) -
 
 def check_prefix(arg_name: str, value: Any, max_bytes: int = MAX_KEY_BYTES) -> AnyKey | None:
     """A key prefix. The empty prefix matches all keys."""
-    if type(value) is not str:
+    if not issubclass(type(value), str):
         return _check_key_bytes(arg_name, value, max_bytes)
     try:
         size = len(value) if value.isascii() else len(value.encode())
@@ -225,13 +228,13 @@ def one_of(*choices: str) -> Validator:
 
 def check_text(arg_name: str, value: Any) -> None:
     """A short string, such as an address or a node ID."""
-    if type(value) is not str or len(value) > MAX_TEXT_CHARS:
+    if not issubclass(type(value), str) or len(value) > MAX_TEXT_CHARS:
         raise InvalidArgument(f"{arg_name} must be a string of at most {MAX_TEXT_CHARS} characters")
 
 
 def check_user_name(arg_name: str, value: Any) -> None:
     """The name of a user or of a key owner (`holder`). It appears in logs and file names."""
-    if type(value) is not str or not _USER_NAME_PATTERN.fullmatch(value):
+    if not issubclass(type(value), str) or not _USER_NAME_PATTERN.fullmatch(value):
         raise InvalidArgument(
             f"{arg_name} must be 1 to 100 letters, digits or any of . _ - and must start with a letter or digit"
         )
@@ -244,7 +247,7 @@ def is_user_name(value: str) -> bool:
 
 def check_etcd_name_or_empty(arg_name: str, value: Any) -> None:
     """The name of a user or role as etcd allows it, or an empty string."""
-    if type(value) is not str:
+    if not issubclass(type(value), str):
         raise InvalidArgument(f"{arg_name} must be a string")
     check_prefix(arg_name, value, MAX_ETCD_NAME_BYTES)
 
@@ -276,7 +279,7 @@ def check_permission_range_key(arg_name: str, value: Any) -> None:
 
 def check_public_key(arg_name: str, value: Any) -> None:
     """A public key, in Z85."""
-    if type(value) is not str or not _PUBLIC_KEY_PATTERN.fullmatch(value):
+    if not issubclass(type(value), str) or not _PUBLIC_KEY_PATTERN.fullmatch(value):
         raise InvalidArgument(f"{arg_name} must be a Z85-encoded public key of 40 characters")
 
 

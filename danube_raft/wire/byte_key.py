@@ -10,7 +10,9 @@ String methods do not accept a ByteKey. The functions in this module accept both
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar, cast
+
+T = TypeVar("T")
 
 UTF8_CONTINUATION_BITS_MASK = 0x3F
 """The low bits of a character whose UTF-8 ends with the highest continuation byte."""
@@ -44,6 +46,17 @@ def to_key(data: bytes) -> AnyKey:
         return data.decode()
     except UnicodeDecodeError:
         return ByteKey(data)
+
+
+def to_plain_string(value: T) -> T:
+    """Convert an instance of a subclass of `str` to its string value. Return anything else unchanged.
+
+    Requests need no conversion, because MessagePack packs the string value. Text that the client formats does: for
+    `class Name(str, Enum)`, `str` and f-strings return the name of the member.
+    """
+    if type(value) is str or not issubclass(type(value), str):
+        return value
+    return cast("T", str.__str__(cast("str", value)))
 
 
 def key_from_msgpack_value(value: Any) -> AnyKey:

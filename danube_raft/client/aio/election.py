@@ -7,6 +7,7 @@ from typing import Any
 from danube_raft.client.aio.lease import AsyncLock
 from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.record import Record, sort_lock_queue
+from danube_raft.wire.byte_key import to_plain_string
 from danube_raft.wire.client import LINEARIZABLE
 from danube_raft.wire.key_operations import RangeOp
 
@@ -15,7 +16,7 @@ class AsyncElection:
     """A leader election among clients, created by `AsyncMetadataStore.election`. The oldest live candidate leads."""
 
     def __init__(self, store: AsyncStoreBase, name: str) -> None:
-        self.name = name
+        self.name = to_plain_string(name)
         """Name of the election, which is the prefix of its keys."""
         self._store = store
 

@@ -64,6 +64,7 @@ from danube_raft.errors import (
     Unauthenticated,
 )
 from danube_raft.wire.arguments import explain_float
+from danube_raft.wire.byte_key import to_plain_string
 from danube_raft.wire.lock_keys import is_ordinary_record
 
 T = TypeVar("T")
@@ -492,7 +493,7 @@ class AsyncLock(AsyncLease):
     def __init__(self, store: AsyncStoreBase, name: str, ttl_ms: int, wait_ms: int | None, value: Any) -> None:
         super().__init__(store, ttl_ms)
         self._token = 0
-        self._name = name
+        self._name = to_plain_string(name)
         self._wait_ms = wait_ms
         self._encoded_value = encode_lock_value(store._codec, value)  # noqa: SLF001 -- internal to the client
         self._acquire_cancel_scope: asyncio.Timeout | None = None

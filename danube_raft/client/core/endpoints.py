@@ -13,6 +13,7 @@ from danube_raft.client.core.watch_group import WatchGroup
 from danube_raft.errors import InvalidArgument
 from danube_raft.net import is_unix_endpoint
 from danube_raft.wire.address import split_host_port
+from danube_raft.wire.byte_key import to_plain_string
 
 CONNECT_TIMEOUT_MS = 200
 """If a connection is neither established nor refused within this time, the request tries the next endpoint."""
@@ -57,7 +58,7 @@ class Endpoints:
                     f"endpoint {address!r}: expected host:port with a port from 1 to 65535{scheme_hint}"
                 )
 
-        self.addresses = addresses
+        self.addresses = tuple(map(to_plain_string, addresses))
         """The configured endpoints, followed by those of discovered members."""
         self.configured_endpoint_count = len(addresses)
         self.preferred_index = 0

@@ -28,6 +28,7 @@ from danube_raft.client.runtime.shield import run_shielded
 from danube_raft.errors import ConfigInvalid, InvalidArgument
 from danube_raft.net import is_unix_endpoint
 from danube_raft.wire import credentials
+from danube_raft.wire.byte_key import to_plain_string
 from danube_raft.wire.credentials import UserKey
 
 KEY_ENV_VAR = "DANUBE_RAFT_KEY"
@@ -63,6 +64,7 @@ class Keyring:
     """
 
     def __init__(self, key: str | None = None, key_file: str | Path | None = None) -> None:
+        key_file = to_plain_string(key_file)
         self._load_keys_args = key, key_file
         user_keys, self._key_source = run_shielded(load_keys, key, key_file)
         self._user_secret = user_keys[0].secret if user_keys else b""

@@ -49,7 +49,7 @@ from danube_raft.client.record import DELETE, PUT, Event, Record
 from danube_raft.client.runtime.claim_lock import ClaimLock
 from danube_raft.client.state import HOW_TO_OPEN
 from danube_raft.errors import DanubeRaftError, Rejected, RequestTooLarge
-from danube_raft.wire.byte_key import has_prefix, to_key
+from danube_raft.wire.byte_key import has_prefix, to_key, to_plain_string
 from danube_raft.wire.permissions import children_prefix
 
 
@@ -59,7 +59,7 @@ class MirrorContents:
     def __init__(
         self, prefix: str | bytes, max_bytes: int, builds_events: bool = True, needs_open: bool = False
     ) -> None:
-        self.prefix = prefix
+        self.prefix = to_plain_string(prefix)
         self.max_bytes = max_bytes
         self.builds_events = builds_events
         """Whether `replace` and `apply` build events. If false, they return an empty list."""

@@ -30,7 +30,7 @@ from danube_raft.client.transaction import Outcome, Txn
 from danube_raft.client.value import JSON, Codec
 from danube_raft.errors import InvalidArgument, LeaseNotFound, ProtocolVersion, Rejected, Uncertain
 from danube_raft.wire import arguments, features
-from danube_raft.wire.byte_key import prefix_end, to_key
+from danube_raft.wire.byte_key import prefix_end, to_key, to_plain_string
 from danube_raft.wire.cluster_operations import (
     ChangeMembersOp,
     DigestReportsOp,
@@ -428,7 +428,7 @@ def member_history() -> Request[list[MemberChangeRecord]]:
 def _format_node(node: NodeName | None) -> str:
     if node is None:
         return ""
-    text = str(node)
+    text = str(to_plain_string(node))
     if not text:
         raise InvalidArgument("expected the Raft address or node ID of a member, not an empty string")
     return text

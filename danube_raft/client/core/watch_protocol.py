@@ -23,6 +23,7 @@ from danube_raft.client.core.retry_policy import NODE_SPECIFIC_ERRORS, RETRYABLE
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.value import Codec
 from danube_raft.wire import client as wire
+from danube_raft.wire.byte_key import to_plain_string
 from danube_raft.wire.declarations import EmptyResult, Operation
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.limits import MIN_WATCH_IDLE_TIMEOUT_MS, WATCH_CREDIT_BYTES
@@ -112,8 +113,9 @@ class WatchOptions(NamedTuple):
         if exact and len(prefix_list) != 1:
             raise errors.InvalidArgument("a watch with exact=True takes exactly one key")
 
+        plain_prefixes = tuple(map(to_plain_string, prefix_list))
         options = WatchOptions(
-            tuple(prefix_list), prev, keys_only, puts, deletes, latest, WATCH_CREDIT_BYTES, exact, consistency
+            plain_prefixes, prev, keys_only, puts, deletes, latest, WATCH_CREDIT_BYTES, exact, consistency
         )
         op = options.to_operation(1 if from_revision is None else from_revision)
         wire.validate_before_sending(op.declaration.name, op.to_wire(), consistency=consistency)

@@ -10,6 +10,7 @@ from typing import Any
 from danube_raft.client.record import Record, sort_lock_queue
 from danube_raft.client.sync.lease import Lock
 from danube_raft.client.sync.requests import StoreBase
+from danube_raft.wire.byte_key import to_plain_string
 from danube_raft.wire.client import LINEARIZABLE
 from danube_raft.wire.key_operations import RangeOp
 
@@ -18,7 +19,7 @@ class Election:
     """A leader election among clients, created by `MetadataStore.election`. The oldest live candidate leads."""
 
     def __init__(self, store: StoreBase, name: str) -> None:
-        self.name = name
+        self.name = to_plain_string(name)
         """Name of the election, which is the prefix of its keys."""
         self._store = store
 
