@@ -59,7 +59,10 @@ class Record:
 
     @property
     def value(self) -> Any:
-        """The decoded value, or None if `raw` is None. Raises `InvalidArgument` if decoding fails."""
+        """The decoded value, or None if `raw` is None. Raises `InvalidArgument` if decoding fails.
+
+        Each access decodes `raw` again. To modify the value or to use it repeatedly, assign it to a variable.
+        """
         return None if self.raw is None else self.codec.decode(self.raw)
 
     @property

@@ -21,6 +21,8 @@ Record fields support comparison operators, and transactions can be nested:
 
 from __future__ import annotations
 
+import sys
+import warnings
 from collections.abc import Callable, Sequence
 from operator import index
 from typing import (
@@ -83,11 +85,31 @@ def _defer_encoding(value: Any) -> bytes:
     return cast("bytes", UnencodedValue(value))
 
 
+_TRUTH_TEST_WARNING = (
+    "a transaction condition is always true in Python, so `and`, `or`, `not` and `5 < key.version < 9` drop a "
+    "condition, and `if` does not evaluate it. Write when(a, b) for `a and b`, when(key.version > 5, key.version < 9) "
+    "for a range, when(a).then(step).otherwise(when(b).then(step)) for `a or b`, and when(a).otherwise(step) for "
+    "`not a`. Instead of `if`, test store.txn(when(a)).held, lock.check() or `a is not None`"
+)
+
+
+def _warn_of_truth_test() -> None:
+    """Warn at the line that has called `__bool__`. An error would break programs that use `if condition:`."""
+    caller_frame = sys._getframe(1).f_back  # noqa: SLF001 -- documented, and `inspect` is slow to import
+    caller_module = "" if caller_frame is None else str(caller_frame.f_globals.get("__name__"))
+    # Modules such as `pprint` and `json` test the truth of any tuple, to find out whether it is empty.
+    if caller_module.partition(".")[0] not in sys.stdlib_module_names:
+        warnings.warn(_TRUTH_TEST_WARNING, RuntimeWarning, stacklevel=3)
+
+
 class Condition(NamedTuple):
     """A transaction condition on one field of a key, or of every key in a range.
 
     `Key`, `Keys` and `Prefix` create conditions. `Key.has` and `Lock.fence` return sequences of conditions, so add them
     to a `list[Condition]` with `*` or `extend`.
+
+    Only the cluster evaluates a condition. In Python it is always true, so `and`, `or`, `not`, `if` and chained
+    comparisons issue a `RuntimeWarning`. To require several conditions, pass each of them to `when`.
     """
 
     # mypy infers the type of `[key.exists(), lock.fence]` from the items of both tuples. With any field type but `Any`,
@@ -98,6 +120,10 @@ class Condition(NamedTuple):
     relation: Any = EQUAL
     end: Any = None
     """End of the range `[key, end)`. None means a single key, and an empty end means no upper bound."""
+
+    def __bool__(self) -> bool:
+        _warn_of_truth_test()
+        return True
 
     def to_wire(self, codec: Codec) -> WireCondition:
         """Return the wire representation of the condition. For internal use."""
@@ -112,6 +138,21 @@ class Condition(NamedTuple):
     def is_simple(self) -> bool:
         """Whether this is an equality condition on a single key, the only kind that release 0.1.0 supports."""
         return self.relation == EQUAL and self.end is None
+
+
+class _Conditions(tuple[Condition, ...]):
+    """The result of `Key.has` and `Lock.fence`: a tuple that warns of a truth test, as a single condition does."""
+
+    __slots__ = ()
+
+    def __bool__(self) -> bool:
+        _warn_of_truth_test()
+        return len(self) > 0
+
+    def __add__(self, other: tuple[Any, ...]) -> tuple[Any, ...]:
+        if isinstance(other, _Conditions):
+            return _Conditions((*self, *other))
+        return tuple(self) + other
 
 
 class Step(Generic[ResultT_co]):
@@ -307,7 +348,7 @@ class Key(_Comparable):
             expected_by_field["value"] = UnencodedValue(fields["value"])
         if "lease" in fields:
             expected_by_field["lease"] = lease_id(fields["lease"])
-        return tuple(Condition(field, self.name, expected) for field, expected in expected_by_field.items())
+        return _Conditions([Condition(field, self.name, expected) for field, expected in expected_by_field.items()])
 
     def put(
         self, value: Any, *, lease: SupportsIndex = 0, prev: bool = False, keep_lease: bool = False
@@ -576,11 +617,19 @@ def when(*conditions: Condition | Sequence[Condition]) -> Txn:
 
     Args:
         *conditions: Conditions, or sequences of conditions, that must all hold for the `then` branch to run. Without
-            conditions, the `then` branch always runs.
+            conditions, the `then` branch always runs. Separate them with commas: `and`, `or` and `not` do not work.
     """
     flat_conditions: list[Condition] = []
     for condition in conditions:
-        flat_conditions += (condition,) if isinstance(condition, Condition) else condition
+        if isinstance(condition, Condition):
+            flat_conditions.append(condition)
+        elif isinstance(condition, bool):
+            raise InvalidArgument(
+                f"when() takes conditions such as key.exists(), not {condition}. To negate a condition, use its "
+                "opposite, such as key.is_absent() or !=, or put the steps in otherwise()"
+            )
+        else:
+            flat_conditions += condition
     return Txn(tuple(flat_conditions))
 
 
