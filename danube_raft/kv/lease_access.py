@@ -3,8 +3,8 @@
 Access depends on the keys attached to the lease, as in etcd: attaching a key, renewing and revoking require write
 permission on all of them, and listing them requires read permission.
 
-A user who authenticates with an access key may in addition use only the leases that it granted. Other leases appear not
-to exist.
+A user who authenticates with an access key may in addition use only the leases that it granted, and read the private
+lease of a key whose TTL it was the last to set. Other leases appear not to exist.
 
 Below feature level 4, the keys of a user's own lease are not checked if the user has an access key or write paths,
 because replicas of older releases apply that rule. The receiving node checks them instead (`check_request`).
@@ -48,21 +48,21 @@ class LeaseAccess:
 
     @property
     def owner(self) -> str:
-        """The owner to record for a lease that the sender grants. Empty for an admin."""
+        """The owner to record for a lease that the sender grants, or whose TTL it sets. Empty for an admin."""
         return "" if self._credential is None else self._credential.user
 
-    def find(self, lease_id: int, access: str | None = WRITE) -> LeaseState | None:
+    def find(self, lease_id: int, access: str | None = WRITE, *, is_read_only: bool = False) -> LeaseState | None:
         """Return the lease if it is visible to the sender.
 
         Raises PermissionDenied unless the sender has the permission `access` on all of the lease's keys. A `access` of
-        None skips that check.
+        None skips that check. `is_read_only` also makes the sender's private leases visible.
         """
         lease = self._leases.get(lease_id)
         credential = self._credential
         if lease is None or credential is None:
             return lease
 
-        is_own_lease = lease.owner == credential.user
+        is_own_lease = lease.owner == credential.user and (is_read_only or not lease.private)
         if not (is_own_lease or credential.has_etcd_lease_rules):
             return None
 
@@ -75,9 +75,9 @@ class LeaseAccess:
             self._check_key_permissions(credential, lease, access)
         return lease
 
-    def get(self, lease_id: int, access: str | None = WRITE) -> LeaseState:
+    def get(self, lease_id: int, access: str | None = WRITE, *, is_read_only: bool = False) -> LeaseState:
         """Like `find`, but raises LeaseNotFound instead of returning None."""
-        lease = self.find(lease_id, access)
+        lease = self.find(lease_id, access, is_read_only=is_read_only)
         if lease is None:
             raise LeaseNotFound(details=lease_id)
         return lease

@@ -9,7 +9,8 @@ A client grants a lease and attaches any number of keys to it. They are deleted 
 revoked. A lease belongs to the user who granted it.
 
 A *private* lease is created by a write with a TTL and belongs to that one key. It is removed when the key is deleted or
-written without a TTL. No other key can be attached to it.
+written without a TTL. No other key can be attached to it. Its owner is the user who last set the TTL, and may only read
+it.
 
 The leases and the next ID are replicated. Each node derives a heap of deadlines from them:
 
@@ -69,7 +70,7 @@ class LeaseState:
         self.generation = generation
         self.private = private
         self.owner = owner
-        """The user who granted the lease. Empty for an admin."""
+        """The user who granted the lease, or who last set the TTL of a private lease. Empty for an admin."""
         self.keys: dict[AnyKey, None] | tuple[AnyKey, ...] = ()
         """An ordered set. Most leases have at most one key, for which a tuple takes a quarter of a dict's memory."""
         self.heap_deadline_ms = deadline_ms
@@ -113,7 +114,7 @@ class Leases:
         """The number of keys that are attached to a lease."""
         self._by_id: Any = SortedDict()
         self._by_owner: dict[str, Any] = {}
-        """Each user's leases by ID, so that listing them never scans the leases of other users."""
+        """The leases that each user has granted, by ID, so that listing them never scans those of other users."""
         self._deadline_heap: list[tuple[int, int]] = []
         self._captures: list[Capture[LeaseRow]] = []
         """Every change to a lease must first call `_save_for_captures`."""
@@ -187,7 +188,7 @@ class Leases:
         return lease
 
     def _index_by_owner(self, lease: LeaseState) -> None:
-        if lease.owner:
+        if lease.owner and not lease.private:
             self._by_owner.setdefault(lease.owner, SortedDict())[lease.id] = lease
 
     def set_key_ttl(self, key: AnyKey, lease_id: int, ttl_ms: int, now_ms: int) -> int:
@@ -207,6 +208,13 @@ class Leases:
         lease.add_key(key)
         self.key_count += 1
         return lease.id
+
+    def set_private_owner(self, lease_id: int, owner: str) -> None:
+        """Record the user who has set the TTL of a private lease."""
+        lease = self._by_id[lease_id]
+        assert lease.private
+        self._save_for_captures(lease_id)
+        lease.owner = owner
 
     def renew(self, lease: LeaseState, ttl_ms: int, now_ms: int) -> None:
         """Set the deadline to `ttl_ms` from now. This invalidates any expiry that was already proposed."""
@@ -241,7 +249,7 @@ class Leases:
         self._save_for_captures(lease.id)
         del self._by_id[lease.id]
         self.key_count -= len(lease.keys)
-        if lease.owner:
+        if lease.owner and not lease.private:
             del self._by_owner[lease.owner][lease.id]
             if not self._by_owner[lease.owner]:
                 del self._by_owner[lease.owner]

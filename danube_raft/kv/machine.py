@@ -296,6 +296,7 @@ class Machine(ReplicatedState):
         lease = find_lease_renewed_by_put(self.history, self.leases, key, value)
         if old_record is not None and lease is not None:
             self.leases.renew(lease, ttl_ms, self.cluster_ms)
+            self._record_ttl_owner(lease.id)
             return key_ops.PutWithTtlResult(
                 old_record[MOD_REVISION], old_record[VERSION], previous_record, renewed=True
             )
@@ -538,7 +539,7 @@ class Machine(ReplicatedState):
     @lease_ops.LeaseTimeToLiveOp.handler(_handlers)
     def _lease_time_to_live(self, op: lease_ops.LeaseTimeToLiveOp) -> lease_ops.LeaseTimeToLiveResult:
         """Return a lease's TTL. This read goes through the log, because only entries carry the current cluster time."""
-        lease = self._lease_access().get(op.lease, READ if op.keys else None)
+        lease = self._lease_access().get(op.lease, READ if op.keys else None, is_read_only=True)
         keys = lease.keys if op.keys else ()
         _, max_bytes = read_limits(self.feature_level)
         may_be_too_large = MAX_UTF8_CHARACTER_BYTES * sum(map(len, keys)) > max_bytes
@@ -642,7 +643,13 @@ class Machine(ReplicatedState):
         if old_record is not None:
             key = old_record[KEY]
             lease_id = old_record[LEASE]
-        return self.leases.set_key_ttl(key, lease_id, ttl_ms, self.cluster_ms)
+        lease_id = self.leases.set_key_ttl(key, lease_id, ttl_ms, self.cluster_ms)
+        self._record_ttl_owner(lease_id)
+        return lease_id
+
+    def _record_ttl_owner(self, lease_id: int) -> None:
+        if self.feature_level >= features.PRIVATE_LEASE_OWNERS:
+            self.leases.set_private_owner(lease_id, self._lease_access().owner)
 
     def _write_record(self, key: AnyKey, old_record: Record | None, value: bytes, lease: int) -> tuple[int, int]:
         """Write `value` at the next revision; returns (revision, version)."""

@@ -91,3 +91,5 @@ AUDIT: Final = 8
 # Release 0.11.0.
 SESSION_RESERVE: Final = 9
 """A full session table has a reserve for the users who hold few sessions (`kv/sessions.py`)."""
+PRIVATE_LEASE_OWNERS: Final = 9
+"""The lease of a key with a TTL records the user who set the TTL, and that user may read it (`kv/lease_access.py`)."""

@@ -18,7 +18,7 @@ from danube_raft.kv.recovery_jump import RecoveryJump
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import Users, key_of_user
-from danube_raft.wire import permissions
+from danube_raft.wire import features, permissions
 from danube_raft.wire.arguments import USERS_PREFIX
 from danube_raft.wire.entry import Configuration, pack_configuration
 from danube_raft.wire.key_operations import GetOp, RangeOp
@@ -308,6 +308,62 @@ def test_lease_is_invisible_to_other_users(store):
     assert store.result_for(OTHER_KEY, "lease_list")[2] == ((),)
     assert store.result_for(KEY, "put", "/w/a", b"", False, 1)[0] == 0
     assert store.execute("lease_revoke", 1) == (1,)
+
+
+def store_with_two_writers(level=features.PRIVATE_LEASE_OWNERS):
+    store = Driver(level)
+    for name, key in (("u", KEY), ("v", OTHER_KEY)):
+        store.execute("user_set", name, (), ("/w",))
+        store.execute("user_key_add", name, "h", key)
+    return store
+
+
+def list_ttl_readers(store):
+    return [key for key in (KEY, OTHER_KEY) if store.result_for(key, "lease_time_to_live", 1)[0] == 0]
+
+
+@pytest.mark.parametrize("write", [("put_with_ttl", "/w/a", b"", 900), ("compare_and_swap", "/w/a", None, b"", 900)])
+def test_user_can_only_read_the_lease_of_its_key_with_a_ttl(write):
+    store = store_with_two_writers()
+    store.result_for(KEY, *write)
+    assert store.result_for(KEY, "lease_time_to_live", 1, True)[2] == (900, 900, 1, ("/w/a",))
+    assert list_ttl_readers(store) == [KEY]
+
+    for command in (("put", "/w/b", b"", False, 1), ("lock", "/w/l", 1), ("lease_revoke", 1)):
+        assert store.result_for(KEY, *command)[0] == code(LeaseNotFound), command
+    assert store.result_for(KEY, "lease_keep_alive", (1,))[2] == ((0,),)
+    assert store.result_for(KEY, "lease_list")[2] == ((),)
+
+    restored = restore([encode_snapshot(store.machine)])
+    assert dump(restored) == dump(store.machine)
+    assert not list(restored.leases.iter_from(0, "u"))
+
+    store.execute("user_set", "u", (), ("/other",))
+    assert store.result_for(KEY, "lease_time_to_live", 1, True)[0] == code(PermissionDenied)
+    assert store.execute("lease_revoke", 1) == (1,)
+
+
+@pytest.mark.parametrize("value", [b"same", b"new"])
+def test_lease_of_a_key_with_a_ttl_is_visible_to_its_last_writer(value):
+    store = store_with_two_writers()
+    store.result_for(KEY, "put_with_ttl", "/w/a", b"same", 900)
+    store.result_for(OTHER_KEY, "put_with_ttl", "/w/a", value, 900)
+    assert list_ttl_readers(store) == [OTHER_KEY]
+    store.execute("put_with_ttl", "/w/a", value, 900)
+    assert list_ttl_readers(store) == []
+
+
+def test_lease_of_a_key_with_a_ttl_has_no_owner_below_its_level():
+    store = store_with_two_writers(features.PRIVATE_LEASE_OWNERS - 1)
+    for _ in range(2):
+        store.result_for(KEY, "put_with_ttl", "/w/a", b"", 900)
+    assert store.machine.leases.get(1).owner == ""
+    assert list_ttl_readers(store) == []
+
+    for machine in (store.machine, store.twin):
+        machine.upgrade_feature_level(features.PRIVATE_LEASE_OWNERS)
+    store.result_for(KEY, "put_with_ttl", "/w/a", b"", 900)
+    assert list_ttl_readers(store) == [KEY]
 
 
 def test_internal_user_identifier_cannot_be_added_as_access_key():

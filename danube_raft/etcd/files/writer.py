@@ -176,7 +176,9 @@ def _read_lease_details(snapshot: SnapshotReader) -> Iterator[LeaseDetails]:
     for lease, key_count in _read_leases(snapshot):
         smallest_key = min(map(key_bytes, islice(keys, key_count)), default=b"")
         key_hash = hash_key(smallest_key) if lease.private else b""
-        yield LeaseDetails(lease.id, lease.ttl_ms, lease.deadline_ms, lease.owner, key_hash)
+        # In etcd a private lease can become an ordinary one, which its owner could then renew and revoke.
+        owner = "" if lease.private else lease.owner
+        yield LeaseDetails(lease.id, lease.ttl_ms, lease.deadline_ms, owner, key_hash)
 
 
 def _strip_records_from_result(result: Result) -> Result:

@@ -141,6 +141,12 @@ def test_users_and_leases_survive_export_to_etcd_and_reimport(tmp_path, machine)
     assert leases == [(1_500, 1_500, True, ""), (2_500, 2_500, False, "broker")]
 
 
+def test_exported_private_lease_has_no_owner(tmp_path, machine):
+    """An etcd client can attach more keys to it. It is then an ordinary lease, which an owner could revoke."""
+    machine.leases.set_private_owner(1, "broker")
+    assert load_after_etcd(EditableFile(write_snapshot_file(tmp_path, machine))).leases.get(1).owner == ""
+
+
 def test_user_deleted_in_etcd_loses_its_access_keys(tmp_path, machine):
     file = EditableFile(write_snapshot_file(tmp_path, machine))
     del file[buckets.USERS][b"broker"]
