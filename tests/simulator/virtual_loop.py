@@ -150,17 +150,17 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 class SimulatedLink(link.Link):
     """A simulated connection with the interface of the link in `client/core/link.py`."""
 
-    def __init__(self, connections, client_host, loop, endpoint):
-        self.endpoint = endpoint
+    def __init__(self, connections, client_host, loop, name):
+        self.name = name
+        self.endpoint = name.removeprefix(link.BYPASS_LINK_PREFIX)
         self._descriptor = loop.new_descriptor()
         self._wake_reader = partial(loop.notify_readable, self._descriptor)
         self.active_at = link.now_ms()
         self.response_due_at = math.inf
         self._probe = None
         self.opened_at = self.active_at
-        self._open_second_link = partial(SimulatedLink, connections, client_host, loop, endpoint)
-        address = endpoint.removeprefix(link.BYPASS_LINK_PREFIX)
-        self._connection = connections.open(client_host, address, self._wake_reader)
+        self._open_second_link = partial(SimulatedLink, connections, client_host, loop, name)
+        self._connection = connections.open(client_host, self.endpoint, self._wake_reader)
         self._failed_keepalive_count = 0
         """The number of consecutive unanswered probes."""
         self._is_open = True

@@ -233,5 +233,5 @@ class Fleet:
         except errors.DanubeRaftError as error:
             outcome = (type(error).__name__, error.message, error.details)
         else:
-            outcome = (call.result, call.revision, call.node_id, call.cluster_id, call.has_unanswered_attempt)
+            outcome = (call.result, call.revision, call.node_id, call.cluster_id, call.has_other_unsettled_attempt)
         self.record(self.schedule.now, "outcome", number, op, *outcome)

@@ -23,7 +23,8 @@ import zmq
 
 from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure, Keyring
 from danube_raft.client.core.link import Link, now_ms, open_context
-from danube_raft.client.core.multiplexer import Multiplexer, PendingCall
+from danube_raft.client.core.multiplexer import Multiplexer
+from danube_raft.client.core.pending_call import PendingCall
 from danube_raft.client.runtime.executor import run_blocking
 
 T = TypeVar("T")
@@ -52,7 +53,7 @@ def resolve_future(future: asyncio.Future[None], _cause: object = None) -> None:
 
 
 class _LinkPoller:
-    """Connects the link to one endpoint with the event loop.
+    """Connects one link with the event loop.
 
     Calls `on_polled` after each poll, and `on_lost` when the link is refused or lost.
     """
@@ -115,7 +116,7 @@ class _LinkPoller:
         if self.is_drained and is_lost:
             self._on_lost(link)
         else:
-            flags = zmq.POLLIN | zmq.POLLOUT if multiplexer.has_unsent(link.endpoint) else zmq.POLLIN
+            flags = zmq.POLLIN | zmq.POLLOUT if multiplexer.has_unsent(link.name) else zmq.POLLIN
             if link.is_ready(flags):
                 self.schedule_poll()
         self._on_polled()
@@ -139,9 +140,9 @@ class AsyncChannel:
         self._timer_due_at = math.inf
         self._zmq_shutdown_future: asyncio.Future[None] | None = None
 
-    def connect(self, endpoint: str) -> Link:
+    def connect(self, link_name: str) -> Link:
         """Open a link, which the caller must close."""
-        return Link(self.context, endpoint, self.keyring)
+        return Link(self.context, link_name, self.keyring)
 
     def start(self, pending_call: PendingCall) -> None:
         """Queue the first attempt of a call."""
@@ -149,7 +150,7 @@ class AsyncChannel:
         if pending_call.queue is None:
             self.set_timer()
         elif len(pending_call.queue) == EARLY_FLUSH_QUEUE_LENGTH:
-            self._link_pollers[pending_call.endpoint].flush()
+            self._link_pollers[pending_call.link_name].flush()
 
     def record_arrival(self, completion: asyncio.Future[float], _pending_call: PendingCall) -> None:
         """Complete a call's future with the latest time at which a timed call's reply counts as having arrived.
@@ -160,16 +161,16 @@ class AsyncChannel:
         if not completion.done():
             completion.set_result(self._drained_at + POLL_INTERVAL_MS)
 
-    def _ensure_link(self, endpoint: str, min_active_at: float) -> bool:
-        """Schedule a poll of the link to an endpoint. Returns whether a new link had to be opened."""
-        old_poller = self._link_pollers.get(endpoint)
+    def _ensure_link(self, link_name: str, min_active_at: float) -> bool:
+        """Schedule a poll of a link. Returns whether a new link had to be opened."""
+        old_poller = self._link_pollers.get(link_name)
         if old_poller is not None and not old_poller.link.needs_replacement(min_active_at):
             old_poller.schedule_poll()
             return False
 
         assert self.loop is not None
-        poller = _LinkPoller(self.connect(endpoint), self.loop, self.multiplexer, self.set_timer, self._on_link_lost)
-        self._link_pollers[endpoint] = poller
+        poller = _LinkPoller(self.connect(link_name), self.loop, self.multiplexer, self.set_timer, self._on_link_lost)
+        self._link_pollers[link_name] = poller
         if old_poller is not None:
             old_poller.close()
         poller.schedule_poll()
@@ -204,8 +205,8 @@ class AsyncChannel:
     def _on_link_lost(self, link: Link) -> None:
         assert self.loop is not None
         diagnose_handshake = link.prepare_diagnosis()
-        self._link_pollers.pop(link.endpoint).close()
-        parked_calls = self.multiplexer.park(link.endpoint)
+        self._link_pollers.pop(link.name).close()
+        parked_calls = self.multiplexer.park(link.name)
         if diagnose_handshake is None or not parked_calls:
             self.multiplexer.resume(parked_calls)
         else:

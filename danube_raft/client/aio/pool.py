@@ -30,9 +30,9 @@ from danube_raft.client.core.callback import get_callback_timer
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import ForkGuard, Link, now_ms
-from danube_raft.client.core.multiplexer import PendingCall
 from danube_raft.client.core.operation import estimate_size
 from danube_raft.client.core.operation_traits import RENEWAL_OPS
+from danube_raft.client.core.pending_call import PendingCall
 from danube_raft.client.core.pipeline import Pipeline
 from danube_raft.client.core.session import ClientSession
 from danube_raft.errors import NoConnection, Overloaded, Rejected

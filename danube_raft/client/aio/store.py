@@ -1020,7 +1020,7 @@ class AsyncMetadataStore(AsyncStoreBase):
         request = operation.change_members(op)
         call = await self._call(request, timeout_ms=min(timeout_ms, self._timeout_ms))
         response = request.decode(call.fields)
-        change_may_have_started = call.has_unanswered_attempt
+        change_may_have_started = call.has_other_unsettled_attempt
 
         while not response["done"]:
             if response["node_id"] != 0:
@@ -1050,7 +1050,7 @@ class AsyncMetadataStore(AsyncStoreBase):
                 raise uncertain_member_change_error(error) from None
             else:
                 response = request.decode(call.fields)
-                if call.has_unanswered_attempt:
+                if call.has_other_unsettled_attempt:
                     change_may_have_started = True
         return response
 

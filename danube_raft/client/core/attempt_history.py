@@ -84,7 +84,7 @@ class AttemptHistory:
         return self._has_side_effects and bool(self.unsettled_ids)
 
     @property
-    def is_unanswered(self) -> bool:
+    def has_timed_out_twice_without_reply(self) -> bool:
         """Whether two attempts have timed out without any response, as behind a proxy that drops them."""
         return not self.has_reply and self.timeout_count >= 2
 

@@ -4,9 +4,12 @@ The caller owns the sockets and the clock (`now` is monotonic milliseconds). It 
 reports the outcome with `on_sent` or `on_unreachable`, passes every reply to `receive`, and waits until `wake_at`.
 The call is complete when `result` is set or a method raises.
 
-    waiting --next_attempt--> encoded --on_sent--> in flight --receive--> complete
-       ^                         |                     |
-       +-------------------------+---------------------+  unreachable, timed out, or an error that allows a retry
+    BETWEEN_ATTEMPTS --next_attempt--> ENCODED --on_sent--> IN_FLIGHT
+           ^                              |                     |
+           +------------------------------+---------------------+  unreachable, timeout or retryable error
+
+Only the methods of `Call` assign its fields, and `call_states.py` has the transitions. Three callers follow this
+protocol: `Multiplexer`, `Channel` of the synchronous client, and the simulator's client.
 
 `Call` holds the current attempt and the timers, and coordinates these parts:
 
@@ -23,6 +26,7 @@ The call is complete when `result` is set or a method raises.
   rejection settles only its own attempt.
 - A slow first attempt is hedged (`hedging.py`). At `hedge_at`, the caller calls `start_hedge`, and `on_hedge_sent` if
   it sends the hedge before the next attempt. A hedge may complete the call, but its failure causes no retry or error.
+- An *ordering hedge* is sent ahead of a later write, so that the later write cannot overtake it (`write_order.py`).
 - At `canary_at`, the caller sends `next_canaries`, which show whether the node has failed (`silence.py`).
 - A request above the default limits goes only to a node that has just reported higher limits (`large_request.py`).
 - A request belongs to one cluster, and is never retried in another cluster (`cluster.py`).
@@ -35,6 +39,15 @@ from typing import NamedTuple
 
 from danube_raft import errors
 from danube_raft.client.core.attempt_history import AttemptHistory
+from danube_raft.client.core.call_states import (
+    BETWEEN_ATTEMPTS,
+    CALL_TRANSITIONS,
+    ENCODE_ATTEMPT,
+    END_ATTEMPT,
+    IN_FLIGHT,
+    SEND_ATTEMPT,
+    CallState,
+)
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.final_errors import build_sent_error, build_unsent_error, uncertain_member_change_error
 from danube_raft.client.core.handshake_failures import HandshakeFailures
@@ -126,6 +139,7 @@ class Call:
         "_request_kind",
         "_session",
         "_single_attempt",
+        "_state",
         "_time_limits",
         "_traits",
         "canary_at",
@@ -134,13 +148,12 @@ class Call:
         "first_sent_at",
         "hedge_at",
         "is_lock",
-        "is_movable",
         "is_renewal",
         "is_write",
+        "links_suspect_since",
         "node_id",
         "result",
         "revision",
-        "unanswered_since",
         "wait_until",
     )
 
@@ -175,8 +188,6 @@ class Call:
         self._claim = claim
         self.cluster_id = cluster_id
         """The cluster that the request is for, or 0 if it is not known yet."""
-        self.is_movable = True
-        """Set by the multiplexer: whether the budget covers the other unfinished writes, which a retry takes along."""
         if traits.has_side_effects:
             self._request_kind = WRITES
         elif consistency == wire.LINEARIZABLE:
@@ -196,13 +207,14 @@ class Call:
         """None until a connection fails."""
 
         # The current attempt.
+        self._state: CallState = BETWEEN_ATTEMPTS
         if traits.starts_at_preferred_node:
             self._endpoint_index = endpoints.preferred_index
         else:
             self._endpoint_index = endpoints.select_initial_index(traits.is_write, is_idle, now)
         self._initial_endpoint_index = self._endpoint_index
         self._current_request_id = 0
-        """Request ID of the current attempt, which may not have been sent yet. 0 while the call waits to start one."""
+        """Tells the replies to the current attempt from late replies. 0, which no request has, between attempts."""
         self._cost_bytes = 0
         """What a duplicate costs the retry budget: the encoded size plus an overhead. 0 before the first attempt."""
         self._link: Link | None = None
@@ -236,7 +248,7 @@ class Call:
         """The node that replied."""
         self.first_sent_at: float | None = None
         """When the first attempt was sent, or None if no attempt was."""
-        self.unanswered_since: float | None = None
+        self.links_suspect_since: float | None = None
         """When the call started, if two attempts and two seconds have passed without any response. If the call then
         fails, the caller has a reason to replace its links."""
 
@@ -271,16 +283,13 @@ class Call:
         return self._endpoints.addresses[self._endpoint_index]
 
     @property
-    def is_unanswered(self) -> bool:
-        """See `AttemptHistory.is_unanswered`."""
-        return self._history.is_unanswered
+    def has_timed_out_twice_without_reply(self) -> bool:
+        """See `AttemptHistory`."""
+        return self._history.has_timed_out_twice_without_reply
 
     @property
-    def has_unanswered_attempt(self) -> bool:
-        """Whether, besides the attempt that completed the call, another attempt may have taken effect.
-
-        Unlike `is_unanswered`, this is about a call that has succeeded, and counts unsettled attempts, not timeouts.
-        """
+    def has_other_unsettled_attempt(self) -> bool:
+        """Whether, besides the attempt that completed a successful call, another attempt may have taken effect."""
         return len(self._history.unsettled_ids) > 1
 
     def is_stuck_write(self, now: float) -> bool:
@@ -309,16 +318,19 @@ class Call:
 
     # ---------------------------------------------------------------- sending an attempt
 
-    def next_attempt(self, now: float) -> Attempt | None:
-        """Return the attempt to send now, or None to wait until `wake_at`. Raises the error of a failed request."""
+    def next_attempt(self, now: float, is_movable: bool = True) -> Attempt | None:
+        """Return the attempt to send now, or None to wait until `wake_at`. Raises the error of a failed request.
+
+        Unless the call `is_movable` (`write_routing.py`), the budget pays for no retry after a timeout.
+        """
         history = self._history
-        is_in_flight = self._current_request_id in history.sent_at_by_id
+        is_in_flight = self._state == IN_FLIGHT
         if now >= self._time_limits.deadline:
             if is_in_flight:
                 self._record_timeout(now)
             raise self._build_final_error()
         if is_in_flight and now >= self.wait_until:
-            self._on_attempt_timeout(now)
+            self._on_attempt_timeout(is_movable, now)
         if now < self.wait_until:
             return None
 
@@ -327,7 +339,7 @@ class Call:
             raise self._build_final_error()
         if self.cluster_id:
             self._check_cluster_id(self.cluster_id)
-        if self._current_request_id:
+        if self._state != BETWEEN_ATTEMPTS:
             # An error or a lost connection would have ended the attempt, so this is a retry after a timeout.
             self._fail_over(now)
         if history.sent_at_by_id and self._is_too_old_to_retry(now):
@@ -368,7 +380,7 @@ class Call:
     def _build_attempt(self, now: float) -> Attempt:
         """Encode a new attempt for the selected endpoint, and make it the current attempt."""
         request_id = self._session.next_request_id()
-        self._current_request_id = request_id
+        self._state, self._current_request_id = CALL_TRANSITIONS[self._state, ENCODE_ATTEMPT], request_id
         body = self._encode_request(request_id, now, self._consistency)
 
         encoder = self._encoder
@@ -393,8 +405,8 @@ class Call:
         timeout_ms = self._time_limits.node_timeout_ms(now, lock_wait_ms, is_large)
 
         # A hedge may precede the current attempt, which is already encoded.
-        has_other_attempt = bool(self._history.unsettled_ids) or self._current_request_id not in (0, request_id)
-        is_duplicate = self.is_write and has_other_attempt
+        is_hedge_of_attempt = self._state != BETWEEN_ATTEMPTS and request_id != self._current_request_id
+        is_duplicate = self.is_write and (bool(self._history.unsettled_ids) or is_hedge_of_attempt)
         body = encoder.encode(request_id, timeout_ms, lock_wait_ms, consistency, is_duplicate)
         if encoder.session_token is not None:
             self.cluster_id = encoder.session_token.cluster_id
@@ -411,7 +423,7 @@ class Call:
         is_query = large_request is not None and self._current_request_id in large_request.query_ids
         is_first = not self._history.sent_at_by_id
         self._history.record_attempt(self._current_request_id, self._endpoint_index, now, is_query)
-        self._link = link
+        self._state, self._link = CALL_TRANSITIONS[self._state, SEND_ATTEMPT], link
         if self.first_sent_at is None:
             self.first_sent_at = now
 
@@ -436,7 +448,7 @@ class Call:
         At any other endpoint, this write would be preceded by hedges of all unfinished writes (`write_order.py`).
         """
         endpoints = self._endpoints
-        if self._current_request_id or endpoint not in endpoints.addresses:
+        if self._state != BETWEEN_ATTEMPTS or endpoint not in endpoints.addresses:
             return
         index = endpoints.addresses.index(endpoint)
         has_node_failed = self._build_policy().find_replacement(index, now) is not None
@@ -449,11 +461,11 @@ class Call:
 
     # ---------------------------------------------------------------- timeouts and lost connections
 
-    def _on_attempt_timeout(self, now: float) -> None:
+    def _on_attempt_timeout(self, is_movable: bool, now: float) -> None:
         """Carry out the policy's decision. Unless that moves `wait_until`, `next_attempt` goes on to a retry."""
         policy = self._build_policy()
         is_link_dead = self._link is not None and self._link.is_dead(now)
-        match policy.decide_after_timeout(self._current_request_id, is_link_dead, now):
+        match policy.decide_after_timeout(self._current_request_id, is_link_dead, is_movable, now):
             case TimeoutDecision.KEEP_WAITING:
                 self._keep_waiting(policy.recheck_at(self._endpoint_index, now))
             case TimeoutDecision.RECONNECT:
@@ -475,14 +487,14 @@ class Call:
         """Record that the call has stopped waiting for the current attempt."""
         time_limits = self._time_limits
         self._history.record_timeout(self._endpoint_index)
-        if self._history.is_unanswered and now >= time_limits.started_at + 2 * ATTEMPT_TIMEOUT_MS:
-            self.unanswered_since = time_limits.started_at
+        if self.has_timed_out_twice_without_reply and now >= time_limits.started_at + 2 * ATTEMPT_TIMEOUT_MS:
+            self.links_suspect_since = time_limits.started_at
         time_limits.lengthen_attempt_timeout()
         self._endpoints.deprioritize(self._endpoint_index)
 
     def _fail_over(self, now: float) -> None:
         """Leave the current attempt for the node that the canaries have found, or else for the next endpoint."""
-        self._schedule_retry(now)
+        self._end_attempt(now)
         replacement_index = self._build_policy().find_replacement(self._endpoint_index, now)
         if replacement_index is None:
             self._rotate_endpoint()
@@ -491,11 +503,11 @@ class Call:
 
     def on_link_replaced(self, now: float) -> None:
         """Stop waiting for the current attempt, whose connection was closed."""
-        if self._current_request_id in self._history.sent_at_by_id:
+        if self._state == IN_FLIGHT:
             self.wait_until = min(self.wait_until, now)
 
     def on_unreachable(self, link_name: str, now: float, auth_failure: str = "", port_failure: str = "") -> None:
-        """Record that the connection to an endpoint was refused or lost, or was not established in time.
+        """Record that a link was refused or lost, or was not established in time. It may be a bypass (`bypass.py`).
 
         The last two arguments are the fields of `HandshakeFailure`. Raises Unauthenticated if no endpoint is left to
         try.
@@ -508,7 +520,7 @@ class Call:
         if auth_failure:
             self._endpoints.pacing.end_outage()
 
-        concerns_current_attempt = self._current_request_id != 0 and self.endpoint == endpoint
+        concerns_current_attempt = self._state != BETWEEN_ATTEMPTS and self.endpoint == endpoint
         if not concerns_current_attempt:
             return
         if auth_failure:
@@ -516,7 +528,7 @@ class Call:
         else:
             self._on_connection_failure(is_bypass=link_name != endpoint, now=now)
         self._rotate_endpoint()
-        self._schedule_retry(now)
+        self._end_attempt(now)
 
     def _on_auth_failure(self, failures: HandshakeFailures, now: float) -> None:
         """Count a rejection of the access key. Raises Unauthenticated if no endpoint can be expected to accept it."""
@@ -542,10 +554,13 @@ class Call:
 
     # ---------------------------------------------------------------- hedges
 
-    def start_hedge(self, now: float) -> Attempt | None:
-        """Return the hedge to send, if any. Requires `now` ≥ `hedge_at`, and moves `hedge_at` past `now`."""
+    def start_hedge(self, now: float, is_movable: bool = True) -> Attempt | None:
+        """Return the hedge of a slow attempt, if any. Requires `now` ≥ `hedge_at`, and moves `hedge_at` past `now`.
+
+        Unless the call `is_movable` (`write_routing.py`), it forgoes this hedge.
+        """
         self.hedge_at = math.inf
-        if now >= self.wait_until or not self._can_hedge():
+        if not is_movable or now >= self.wait_until or not self._can_hedge():
             return None
         endpoint_index = self._endpoints.reserve_hedge(self._endpoint_index, now)
         if endpoint_index is None:
@@ -554,7 +569,7 @@ class Call:
             return None
         return self._build_hedge(endpoint_index, now)
 
-    def start_hedge_at(self, endpoint: str, now: float) -> Attempt | None:
+    def start_ordering_hedge(self, endpoint: str, now: float) -> Attempt | None:
         """Return a hedge of this write to send ahead of a later write, if possible. It replaces an unsent hedge."""
         addresses = self._endpoints.addresses
         time_limits = self._time_limits
@@ -578,7 +593,7 @@ class Call:
         if self.cluster_id:
             return self.cluster_id == self._session.cluster_id
         # Only the cluster ID in its attempts keeps a write from being applied in two clusters.
-        has_attempt_without_cluster_id = bool(self._history.unsettled_ids) or self._current_request_id != 0
+        has_attempt_without_cluster_id = bool(self._history.unsettled_ids) or self._state != BETWEEN_ATTEMPTS
         return not has_attempt_without_cluster_id and self._session.cluster_id != 0
 
     def _build_hedge(self, endpoint_index: int, now: float) -> Attempt:
@@ -598,8 +613,11 @@ class Call:
 
     # ---------------------------------------------------------------- canaries
 
-    def next_canaries(self, now: float) -> dict[str, bytes]:
-        """Return the canaries to send once each link is connected, by link name. Moves `canary_at` past `now`."""
+    def next_canaries(self, now: float, is_movable: bool = True) -> dict[str, bytes]:
+        """Return the canaries to send once each link is connected, by link name. Moves `canary_at` past `now`.
+
+        Unless the call `is_movable` (`write_routing.py`), it depends on canaries to leave a failed node.
+        """
         policy = self._build_policy()
         due_at = policy.canaries_due_at(self._endpoint_index)
         if now < due_at:
@@ -613,7 +631,7 @@ class Call:
 
         timeout_ms = self._time_limits.attempt_timeout_ms
         next_round_at = now + CANARY_DELAY_FRACTION * timeout_ms
-        if not policy.needs_canaries(now):
+        if not policy.needs_canaries(is_movable, now):
             self.canary_at = next_round_at
             return {}
         silence.next_canary_at[self._endpoint_index] = next_round_at
@@ -731,7 +749,7 @@ class Call:
         error = large_request.find_exceeded_limit(StatusOp.read_result(reply[wire.REPLY_RESULT :]).status)
         if error is None:
             large_request.admitting_endpoint_index = self._endpoint_index
-            self._schedule_retry(now)
+            self._end_attempt(now)
         else:
             self._on_error(self._current_request_id, error, now)
 
@@ -769,12 +787,12 @@ class Call:
                 if self._endpoint_index == endpoints.leader_index:
                     endpoints.leader_index = None
                 self._rotate_endpoint()
-                self._schedule_retry(now)
+                self._end_attempt(now)
             case ErrorDecision.BACK_OFF:
                 # Avoid this node for new requests. With a short timeout, its rejection may leave no time for a retry.
                 endpoints.deprioritize(self._endpoint_index)
                 self._rotate_endpoint()
-                self._schedule_retry(now, delay_ms=policy.backoff_ms(error) * self._session.random.uniform(0.5, 1.0))
+                self._end_attempt(now, delay_ms=policy.backoff_ms(error) * self._session.random.uniform(0.5, 1.0))
                 self._time_limits.lengthen_backoff()
 
     # ---------------------------------------------------------------- errors for the application
@@ -826,17 +844,16 @@ class Call:
             request_kind=self._request_kind,
             cost_bytes=self._cost_bytes,
             is_large=self._is_large(),
-            is_movable=self.is_movable,
         )
 
     def _is_large(self) -> bool:
         return self._encoder.large_request is not None
 
-    def _schedule_retry(self, now: float, delay_ms: float = 0) -> None:
-        """End the current attempt and its timers. A late reply to it still counts."""
-        self._current_request_id = 0
+    def _end_attempt(self, now: float, delay_ms: float = 0) -> None:
+        """End the current attempt and its timers, and allow the next one after a delay. A late reply still counts."""
         self.hedge_at = math.inf
         self.canary_at = math.inf
+        self._state, self._current_request_id = CALL_TRANSITIONS[self._state, END_ATTEMPT], 0
         self.wait_until = min(now + delay_ms, self._time_limits.deadline)
 
     def _rotate_endpoint(self) -> None:

@@ -275,12 +275,11 @@ class Link:
     """
 
     def __init__(
-        self, context: zmq.Context[Any], endpoint: str, keyring: Keyring, registry: set[Link] | None = None
+        self, context: zmq.Context[Any], name: str, keyring: Keyring, registry: set[Link] | None = None
     ) -> None:
-        self.endpoint = endpoint
-        """The name under which the owner keeps the link. It may have a prefix."""
-        self._target = endpoint.removeprefix(BYPASS_LINK_PREFIX)
-        """The endpoint without that prefix."""
+        self.name = name
+        """The name under which the owner keeps the link: its endpoint, after `BYPASS_LINK_PREFIX` for a bypass."""
+        self.endpoint = name.removeprefix(BYPASS_LINK_PREFIX)
 
         self.active_at = now_ms()
         """When the link was opened, or last received a response."""
@@ -297,11 +296,11 @@ class Link:
         self._tcp_state_expires_at = 0.0
 
         self._keyring = keyring
-        self._curve_key = keyring.key_for_endpoint(self._target)
-        self._is_resolving = not (is_ip_address(self._target) or is_unix_endpoint(self._target))
+        self._curve_key = keyring.key_for_endpoint(self.endpoint)
+        self._is_resolving = not (is_ip_address(self.endpoint) or is_unix_endpoint(self.endpoint))
         self.has_slow_lookup = False
         """Whether name resolution has outlasted a wait for the connection."""
-        self._address = self._target
+        self._address = self.endpoint
         """The literal address, or an empty string if there is none, or if the connection was refused."""
 
         self.socket = _Socket()
@@ -336,7 +335,7 @@ class Link:
 
     def _start_resolving(self, context: zmq.Context[Any]) -> None:
         try:
-            resolve_in_background(context, self._target, self.monitor, reuses_slow_result=True)
+            resolve_in_background(context, self.endpoint, self.monitor, reuses_slow_result=True)
         except (zmq.ZMQError, RuntimeError) as error:
             raise _socket_limit_error(error) from None
         except ValueError as error:
@@ -419,7 +418,7 @@ class Link:
         # The link records the probe first, so that it can close it after an interrupt.
         self._probe = _Probe(now)
         with suppress(Rejected):  # the process cannot open another socket
-            self._probe.open(self._context, self._url, self._keyring.key_for_endpoint(self._target))
+            self._probe.open(self._context, self._url, self._keyring.key_for_endpoint(self.endpoint))
 
     def _close_probe(self) -> None:
         if self._probe is not None:
@@ -445,10 +444,10 @@ class Link:
         if self._descriptor is None or not _read_poll_flags(self.monitor) & _POLLIN:
             return None
         event, event_value = _MONITOR_EVENT_STRUCT.unpack(self.monitor.recv_multipart(zmq.NOBLOCK)[0])
-        if not event & HANDSHAKE_FAILED_EVENTS or is_unix_endpoint(self._target):
+        if not event & HANDSHAKE_FAILED_EVENTS or is_unix_endpoint(self.endpoint):
             return None
         zap_status = event_value if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH else 0
-        return partial(self._keyring.diagnose_handshake, self._target, self._address, self._curve_key, zap_status)
+        return partial(self._keyring.diagnose_handshake, self.endpoint, self._address, self._curve_key, zap_status)
 
     def wait_connected(self, deadline: float) -> bool:
         """Block until the connection is established, refused or lost, or until `deadline`. Returns `is_connected`."""
@@ -516,9 +515,9 @@ class Connector:
         self._keyring = keyring
         self._links: set[Link] = set()
 
-    def __call__(self, endpoint: str) -> Link:
+    def __call__(self, link_name: str) -> Link:
         """Open a link."""
-        return Link(self._context, endpoint, self._keyring, self._links)
+        return Link(self._context, link_name, self._keyring, self._links)
 
     def close_links(self) -> None:
         """Close all links that are open or half open."""

@@ -24,8 +24,9 @@ from danube_raft.client.core import comparison, operation
 from danube_raft.client.core.call import SERIAL_WINDOW_FULL_MESSAGE, Call
 from danube_raft.client.core.comparison import RequestSequence
 from danube_raft.client.core.link import now_ms
-from danube_raft.client.core.multiplexer import Multiplexer, PendingCall
+from danube_raft.client.core.multiplexer import Multiplexer
 from danube_raft.client.core.operation import Request, estimate_size
+from danube_raft.client.core.pending_call import PendingCall
 from danube_raft.client.core.retry_policy import RETRYABLE_ERRORS
 from danube_raft.client.record import MetaOptions
 from danube_raft.client.runtime.claim import Claim

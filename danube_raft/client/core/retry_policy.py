@@ -93,12 +93,12 @@ class RetryPolicy(NamedTuple):
     """What a duplicate costs."""
     is_large: bool
     """Whether the request exceeds the default limits (`large_request.py`)."""
-    is_movable: bool
-    """Whether the budget covers the other unfinished writes, which would accompany this one."""
 
     # ---------------------------------------------------------------- after a timeout
 
-    def decide_after_timeout(self, request_id: int, is_link_dead: bool, now: float) -> TimeoutDecision:
+    def decide_after_timeout(
+        self, request_id: int, is_link_dead: bool, is_movable: bool, now: float
+    ) -> TimeoutDecision:
         """Decide about the current attempt, which was sent and has timed out."""
         if is_link_dead:
             return TimeoutDecision.RECONNECT
@@ -110,7 +110,7 @@ class RetryPolicy(NamedTuple):
         if request_id not in self.history.unsettled_ids:
             # The attempt is only a query of the node's limits, or a rejection has settled it.
             return TimeoutDecision.FAIL_OVER
-        if self._is_late(request_id, now) and self._is_retry_covered(now):
+        if self._is_late(request_id, now) and self._is_retry_covered(is_movable, now):
             return TimeoutDecision.RETRY_FROM_BUDGET
         return TimeoutDecision.KEEP_WAITING
 
@@ -133,9 +133,9 @@ class RetryPolicy(NamedTuple):
         silent_at = self._succeeded_at(self.history.endpoint_index_by_id[request_id]) + self.time_limits.silence_ms
         return now >= overdue_at or now >= silent_at
 
-    def _is_retry_covered(self, now: float) -> bool:
-        """Whether the retry budget allows a duplicate of the request."""
-        if not self.is_movable:
+    def _is_retry_covered(self, is_movable: bool, now: float) -> bool:
+        """Whether the retry budget allows a duplicate of the request. For `is_movable`, see `write_routing.py`."""
+        if not is_movable:
             return False
         if not self.traits.has_side_effects and self.history.is_newest_unsettled_a_hedge:
             # The size of a read's response is unknown, and a hedge is already fetching a second copy.
@@ -159,9 +159,9 @@ class RetryPolicy(NamedTuple):
         # Without the grace, a slow moment would multiply the connections of a fleet.
         return max(suspect_at, self.time_limits.started_at + 2 * self.time_limits.grace_ms)
 
-    def needs_canaries(self, now: float) -> bool:
+    def needs_canaries(self, is_movable: bool, now: float) -> bool:
         """Whether the request is too expensive to test its node by a retry."""
-        return self.cost_bytes > MAX_HEDGED_REQUEST_BYTES or not self._is_retry_covered(now)
+        return self.cost_bytes > MAX_HEDGED_REQUEST_BYTES or not self._is_retry_covered(is_movable, now)
 
     # ---------------------------------------------------------------- after an error
 

@@ -107,7 +107,7 @@ class TimeLimits:
             remaining_ms -= remaining_ms / 10 if is_short else DEADLINE_SAFETY_MARGIN_MS
             max_ms = limits.MAX_REQUEST_DURATION_MS
         elif traits.is_renewal:
-            # A late success counts too, but a working node must respond before the call `is_unanswered`.
+            # A late success counts too, but a working node must respond before two attempts have timed out.
             usual_ms = max(self.attempt_timeout_ms, self._endpoints.estimate_latency_ms(is_write=True))
             max_ms = LATENCY_FACTOR * usual_ms
         elif is_large:

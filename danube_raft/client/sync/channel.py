@@ -66,7 +66,7 @@ class Channel:
             self._run_call_to_completion(call)
         except DanubeRaftError:
             self._mark_idle_and_trim_links(max_links, has_failed=True)
-            self._needs_reset = call.unanswered_since is not None  # a proxy may have stopped delivering
+            self._needs_reset = call.links_suspect_since is not None  # a proxy may have stopped delivering
             raise
         self._mark_idle_and_trim_links(max_links)
 
@@ -75,7 +75,7 @@ class Channel:
         self._mark_in_use()
         for link in list(self._links.values()):
             if link.is_lost:
-                self._close_link(link.endpoint)
+                self._close_link(link.name)
 
         multiplexer = Multiplexer(self.ensure_link)
         while pipeline.is_running:
@@ -100,16 +100,16 @@ class Channel:
         if len(self._links) > max_links:
             closable_links = [link for link in self._links.values() if not (has_failed and link.has_slow_lookup)]
             # Bypass links sort first, and are therefore closed first.
-            closable_links.sort(key=lambda link: not link.endpoint.startswith(BYPASS_LINK_PREFIX))
+            closable_links.sort(key=lambda link: not link.name.startswith(BYPASS_LINK_PREFIX))
             for link in closable_links[:-max_links]:
-                self._close_link(link.endpoint)
+                self._close_link(link.name)
         self._needs_reset = False
 
-    def ensure_link(self, endpoint: str, min_active_at: float = -math.inf) -> bool:
-        """Open a link to an endpoint, unless there is one (see `Attempt`). Returns whether it did."""
-        is_missing = endpoint not in self._links or self._links[endpoint].needs_replacement(min_active_at)
+    def ensure_link(self, link_name: str, min_active_at: float = -math.inf) -> bool:
+        """Open a link, unless a usable one has this name (see `Attempt`). Returns whether it did."""
+        is_missing = link_name not in self._links or self._links[link_name].needs_replacement(min_active_at)
         if is_missing:
-            self._open_link(endpoint)
+            self._open_link(link_name)
         return is_missing
 
     def exchange(self, multiplexer: Multiplexer, should_wait: bool) -> bool:
@@ -120,8 +120,8 @@ class Channel:
         """
         is_wake_fd_readable = False
         if should_wait:
-            sending_endpoints = [endpoint for endpoint in self._links if multiplexer.has_unsent(endpoint)]
-            poller = self._build_poller(self._links, sending_endpoints)
+            sending_link_names = [link_name for link_name in self._links if multiplexer.has_unsent(link_name)]
+            poller = self._build_poller(self._links, sending_link_names)
             remaining_ms = poll_timeout_ms(multiplexer.wake_at - now_ms())
             if poller.sockets:
                 is_wake_fd_readable = self._wake_fd in dict(poller.poll(remaining_ms))
@@ -129,8 +129,8 @@ class Channel:
                 sleep_ms(remaining_ms)
 
         now = now_ms()
-        for endpoint in list(self._links):
-            if (link := self._links.get(endpoint)) is None:
+        for link_name in list(self._links):
+            if (link := self._links.get(link_name)) is None:
                 continue  # a retry has closed it
             # Read this first, so that the replies that arrived before the loss are still received.
             is_lost = link.is_lost
@@ -138,7 +138,7 @@ class Channel:
             is_drained = multiplexer.receive(link)
             if is_drained and is_lost:
                 failure = self._close_lost_link(link)
-                multiplexer.resume(multiplexer.park(link.endpoint), failure)
+                multiplexer.resume(multiplexer.park(link.name), failure)
 
         multiplexer.expire(now)
         return is_wake_fd_readable
@@ -193,14 +193,14 @@ class Channel:
             link = self._open_link(attempt.endpoint)
         return link.wait_connected(attempt.connect_deadline) and link.send(attempt.body)
 
-    def _open_link(self, endpoint: str) -> Link:
-        self._close_link(endpoint)
-        link = self._connector(endpoint)
-        self._set_links({**self._links, endpoint: link})
+    def _open_link(self, link_name: str) -> Link:
+        self._close_link(link_name)
+        link = self._connector(link_name)
+        self._set_links({**self._links, link_name: link})
         return link
 
-    def _close_link(self, endpoint: str) -> None:
-        link = self._links.get(endpoint)
+    def _close_link(self, link_name: str) -> None:
+        link = self._links.get(link_name)
         if link is not None:
             self._set_links({name: other for name, other in self._links.items() if other is not link})
             link.close()
@@ -208,7 +208,7 @@ class Channel:
     def _close_lost_link(self, link: Link) -> HandshakeFailure:
         """Close a link whose connection was refused or lost. Returns why the handshake failed, if it did."""
         diagnose_handshake = link.prepare_diagnosis()
-        self._close_link(link.endpoint)
+        self._close_link(link.name)
         return run_shielded(diagnose_handshake) if diagnose_handshake else UNKNOWN_FAILURE
 
     def _set_links(self, links: dict[str, Link]) -> None:
@@ -216,12 +216,12 @@ class Channel:
         # One statement without a call, so that no interrupt leaves a poller that belongs to other links.
         self._links, self._poller = links, poller
 
-    def _build_poller(self, links: dict[str, Link], sending_endpoints: Container[str] = ()) -> zmq.Poller:
+    def _build_poller(self, links: dict[str, Link], sending_link_names: Container[str] = ()) -> zmq.Poller:
         poller = new_poller()
         if self._wake_fd is not None:
             poller.register(self._wake_fd, zmq.POLLIN)
-        for endpoint, link in links.items():
-            flags = zmq.POLLIN | zmq.POLLOUT if endpoint in sending_endpoints else zmq.POLLIN
+        for link_name, link in links.items():
+            flags = zmq.POLLIN | zmq.POLLOUT if link_name in sending_link_names else zmq.POLLIN
             poller.register(link.socket, flags)
             poller.register(link.monitor, zmq.POLLIN)
         return poller
@@ -263,13 +263,13 @@ class Channel:
             if link.socket in ready_sockets or link.monitor in ready_sockets:
                 self._receive(link, call, is_readable=ready_sockets.get(link.socket) == zmq.POLLIN)
             if link.monitor in ready_sockets and link.is_lost:
-                self._on_unreachable(link.endpoint, call)
+                self._on_unreachable(link.name, call)
 
-    def _on_unreachable(self, endpoint: str, call: Call) -> None:
-        """Report an unreachable endpoint to the call. If the connection was refused or lost, close the link."""
-        link = self._links[endpoint]
+    def _on_unreachable(self, link_name: str, call: Call) -> None:
+        """Report a link without a connection to the call. If the connection was refused or lost, close the link."""
+        link = self._links[link_name]
         failure = self._close_lost_link(link) if link.is_lost else UNKNOWN_FAILURE
-        call.on_unreachable(endpoint, now_ms(), *failure)
+        call.on_unreachable(link_name, now_ms(), *failure)
 
     def _receive(self, link: Link, call: Call, is_readable: bool) -> None:
         while call.result is None:
@@ -288,7 +288,7 @@ class Channel:
                 continue
             if call.result is not None:
                 # Move the link to the end, where `_mark_idle_and_trim_links` keeps it.
-                self._links[link.endpoint] = self._links.pop(link.endpoint)
+                self._links[link.name] = self._links.pop(link.name)
 
     def close(self) -> None:
         """Close all connections. A later call opens new ones."""

@@ -16,7 +16,8 @@ from weakref import finalize
 
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.link import Connector, now_ms
-from danube_raft.client.core.multiplexer import Multiplexer, PendingCall
+from danube_raft.client.core.multiplexer import Multiplexer
+from danube_raft.client.core.pending_call import PendingCall
 from danube_raft.client.runtime.claim import Claim
 from danube_raft.client.runtime.claim_lock import RECHECK_INTERVAL_MS
 from danube_raft.client.runtime.poller import Inbox, new_inbox

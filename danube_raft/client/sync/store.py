@@ -1008,7 +1008,7 @@ class MetadataStore(StoreBase):
         request = operation.change_members(op)
         call = self._call(request, timeout_ms=min(timeout_ms, self._timeout_ms))
         response = request.decode(call.fields)
-        change_may_have_started = call.has_unanswered_attempt
+        change_may_have_started = call.has_other_unsettled_attempt
 
         while not response["done"]:
             if response["node_id"] != 0:
@@ -1038,7 +1038,7 @@ class MetadataStore(StoreBase):
                 raise uncertain_member_change_error(error) from None
             else:
                 response = request.decode(call.fields)
-                if call.has_unanswered_attempt:
+                if call.has_other_unsettled_attempt:
                     change_may_have_started = True
         return response
 

@@ -48,7 +48,7 @@ class ModelLink:
     needs_replacement = link.Link.needs_replacement
 
     def __init__(self, endpoint, service_ms, on_readable):
-        self.endpoint = endpoint
+        self.name = self.endpoint = endpoint
         self.active_at = link.now_ms()
         self._service_ms = service_ms
         self._on_readable = on_readable

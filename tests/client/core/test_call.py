@@ -586,7 +586,7 @@ def test_large_request_finds_the_node_with_raised_limits():
     assert (put[wire.OP], [endpoint for endpoint, _ in driver.attempts]) == ("put", ["a:1", "b:2", "b:2"])
     assert driver.call.wait_until == TIMEOUT_MS / 2
     driver.reply(put, 0, 7)
-    assert (driver.call.result, driver.call.has_unanswered_attempt) == ((7,), False)
+    assert (driver.call.result, driver.call.has_other_unsettled_attempt) == ((7,), False)
 
 
 def test_unanswered_limit_queries_do_not_make_a_write_uncertain():

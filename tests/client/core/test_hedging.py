@@ -186,7 +186,7 @@ def test_hedged_writes_apply_once_and_rejected_writes_never(world, monkeypatch, 
 
     def disconnect(link):
         link.is_connected = False
-        world.multiplexer.resume(world.multiplexer.park(link.endpoint))
+        world.multiplexer.resume(world.multiplexer.park(link.name))
         world.after(rng.uniform(0, 400), setattr, link, "is_connected", True)
 
     world.serve = lambda endpoint, request: world.after(draw_delay_ms(), execute, endpoint, request)
@@ -226,8 +226,8 @@ def test_concurrent_writes_are_applied_in_starting_order(world, seed):
     def block(link, is_lost):
         link.is_connected = False
         if is_lost:
-            connection_ids[link.endpoint] += 1
-            world.multiplexer.resume(world.multiplexer.park(link.endpoint))
+            connection_ids[link.name] += 1
+            world.multiplexer.resume(world.multiplexer.park(link.name))
         world.after(rng.choice((1, 50, 400)), setattr, link, "is_connected", True)
 
     world.serve, start_at = serve, 0

@@ -11,6 +11,7 @@ from danube_raft.client.core import multiplexer
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.link import BYPASS_LINK_PREFIX, Link
+from danube_raft.client.core.pending_call import PendingCall
 from danube_raft.client.core.session import ClientSession
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
@@ -40,8 +41,9 @@ class ModelProbe:
 class ModelLink(Link):
     is_connected = True
 
-    def __init__(self, world, endpoint):
-        self.world, self.endpoint, self.inbox = world, endpoint, deque()
+    def __init__(self, world, name):
+        self.world, self.name, self.inbox = world, name, deque()
+        self.endpoint = name.removeprefix(BYPASS_LINK_PREFIX)
         self.active_at, self.is_forgotten = world.now, False
         self.response_due_at = math.inf
         self._probe = None
@@ -59,9 +61,9 @@ class ModelLink(Link):
     def send(self, body):
         for fields in codec.unpack_stream(body):
             is_canary = list(fields[wire.ARGS :]) == CANARY_ARGS
-            (self.world.canary_links if is_canary else self.world.sent_to).append(self.endpoint)
+            (self.world.canary_links if is_canary else self.world.sent_to).append(self.name)
             if not self.is_forgotten:
-                (self.world.serve_canary if is_canary else self.world.serve)(self.endpoint, fields)
+                (self.world.serve_canary if is_canary else self.world.serve)(self.name, fields)
         return True
 
     def receive(self):
@@ -121,7 +123,7 @@ class World:
             call.close()
             self.latency_by_start[started_at] = self.now - started_at
 
-        self.calls.append(multiplexer.PendingCall(call, on_done))
+        self.calls.append(PendingCall(call, on_done))
         self.multiplexer.start(self.calls[-1], self.now)
 
     def run(self, put_count=0, interval_ms=33):

@@ -28,7 +28,10 @@ PYTHON_TESTS = (
     "tests/test_readme.py::test_guide_examples_run_and_print_documented_output",
     "tests/test_readme.py::test_tutorial_commands_start_and_use_a_cluster",
 )
-TEST_REWRITES = {r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n"}
+TEST_REWRITES = {
+    r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n",
+    r"(service_ms, on_readable\):\s+)self.endpoint = ": r"\1self.name = self.endpoint = ",  # a model of `Link`
+}
 """Patterns and replacements for the release's tests, which forbid new public names, and may use internal modules."""
 EXCEPTIONS = {
     ("0.10.0", "python"): dict.fromkeys(
