@@ -192,7 +192,7 @@ def test_unacquired_lock_raises_from_fence_and_check_methods(danube_store, threa
                 access()
     acquisition.result(LIMIT_S)
     waiter.check()
-    assert waiter.fence
+    assert danube_store.txn(when(waiter.fence))
     assert (waiter.state, notifications) == (State.CONNECTED, [])
     waiter.close()
 

@@ -45,7 +45,15 @@ EXCEPTIONS = {
             )
         ),
         "it requires errors from a mirror that is not open, which break the programs of 0.9.0",
-    ),
+    )
+    | {
+        "tests/client/test_leases_and_locks.py::test_unacquired_lock_raises_from_fence_and_check_methods": (
+            "it forbids the warning for a truth test of a fence, without which `fence and condition` is unsafe"
+        ),
+        "tests/client/test_values.py::test_non_json_value_is_rejected_with_remedy[dict1]": (
+            "it forbids the addition of dicts whose keys have mixed types"
+        ),
+    },
 }
 """By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,
 or the path of a Python file."""
