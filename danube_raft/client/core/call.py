@@ -853,6 +853,7 @@ class Call:
         """End the current attempt and its timers, and allow the next one after a delay. A late reply still counts."""
         self.hedge_at = math.inf
         self.canary_at = math.inf
+        # These timers need a current attempt, so an interrupt must not leave them set after this line.
         self._state, self._current_request_id = CALL_TRANSITIONS[self._state, END_ATTEMPT], 0
         self.wait_until = min(now + delay_ms, self._time_limits.deadline)
 

@@ -4,8 +4,8 @@ The multiplexer moves requests and replies between calls and links. Requests for
 Replies arrive in any order and find their call by request ID. After a start, a reply, a timer or a lost connection,
 `_advance_call` asks the call what to send next. The decisions are made elsewhere:
 
-    call.py            whether, when and to which endpoint to send an attempt, a hedge or canaries
     call_states.py     the states of a call, and the events that each state allows; read this first
+    call.py            whether, when and to which endpoint to send an attempt, a hedge or canaries
     call_timers.py     which calls are due
     bypass.py          which of an endpoint's two links a lease renewal uses; a *link name* identifies a link
     write_order.py     which writes must be sent on a link before another write
