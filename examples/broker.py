@@ -52,8 +52,6 @@ class Broker:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self.save_cursors(topics))
                 tasks.create_task(self.lead(brokers, topics))
-                # Not a third task: if a task fails after this block has ended, Python 3.11 leaves the current task
-                # marked as cancelled, and a lost lease then raises CancelledError instead of LeaseNotFound.
                 await self.report_load()
 
     async def report_load(self) -> None:

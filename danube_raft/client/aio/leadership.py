@@ -14,6 +14,7 @@ from collections.abc import AsyncGenerator
 from typing import Self
 from weakref import finalize, ref
 
+from danube_raft.client.aio.cancel_scope import CancelScope
 from danube_raft.client.aio.pool import AsyncPool
 from danube_raft.client.core.leader_view import RETRY_DELAY_MS, STATE_VALIDITY_MS, Leadership, LeaderView
 from danube_raft.errors import DanubeRaftError
@@ -48,8 +49,8 @@ class AsyncLeadershipHandle(LeaderView):
         self._pool.check_loop()
         known = known or self.state
         timeout_s = None if timeout_ms is None else timeout_ms / 1000
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s), self._state_changed:
+        with contextlib.suppress(TimeoutError), CancelScope(timeout_s):
+            async with self._state_changed:
                 await self._state_changed.wait_for(lambda: self._is_stopped or self.state != known)
         return self._state_if_changed(known)
 

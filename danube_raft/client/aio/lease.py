@@ -29,6 +29,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
+from danube_raft.client.aio.cancel_scope import CancelScope
 from danube_raft.client.aio.managed import (
     MAX_RETRY_BACKOFF_MS,
     RETRY_BACKOFF_MIN_MS,
@@ -140,7 +141,7 @@ class AsyncLease(AsyncManagedResource):
         """When the timer is due."""
         self._timer_lag_ms = 0.0
         """The timer's largest delay since the last renewal, which measures how long the event loop was blocked."""
-        self._cancel_scope: asyncio.Timeout | None = None
+        self._cancel_scope: CancelScope | None = None
         """Cancels the block."""
 
     # ---------------------------------------------------------------- for the owner
@@ -220,9 +221,8 @@ class AsyncLease(AsyncManagedResource):
 
         try:
             if self._may_exist_in_cluster:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(max(self.left_ms, CLOSE_TIMEOUT_MIN_MS) / 1_000):
-                        self._may_exist_in_cluster = not await self._revoke(self._id, self._cluster_id)
+                with suppress(TimeoutError), CancelScope(max(self.left_ms, CLOSE_TIMEOUT_MIN_MS) / 1_000):
+                    self._may_exist_in_cluster = not await self._revoke(self._id, self._cluster_id)
         finally:
             if self._revoke_task is None:
                 self._revoke_after(0)
@@ -236,9 +236,9 @@ class AsyncLease(AsyncManagedResource):
 
     async def __aenter__(self) -> Self:
         await self.open()
-        self._cancel_scope = await asyncio.timeout(None).__aenter__()
+        self._cancel_scope = CancelScope().__enter__()
         if self._loss_reason:
-            self._cancel_scope.reschedule(0)
+            self._cancel_scope.cancel()
         return self
 
     async def __aexit__(
@@ -251,7 +251,7 @@ class AsyncLease(AsyncManagedResource):
 
         try:
             try:
-                await cancel_scope.__aexit__(exc_type, error, traceback)
+                cancel_scope.__exit__(exc_type, error, traceback)
             except TimeoutError:
                 exc_type = None  # the block was cancelled because the lease was lost
             if should_report_loss(exc_type):
@@ -304,8 +304,8 @@ class AsyncLease(AsyncManagedResource):
             self._state_timer.cancel()
         for task in self._background_tasks:
             task.cancel()
-        if self._cancel_scope is not None and not self._cancel_scope.expired():
-            self._cancel_scope.reschedule(0)
+        if self._cancel_scope is not None:
+            self._cancel_scope.cancel()
 
     async def _run_background_task(self, function: Callable[[], Awaitable[None]]) -> None:
         """Run a background task of the lease. An unexpected exception marks the lease as lost."""
@@ -496,7 +496,7 @@ class AsyncLock(AsyncLease):
         self._name = to_plain_string(name)
         self._wait_ms = wait_ms
         self._encoded_value = encode_lock_value(store._codec, value)  # noqa: SLF001 -- internal to the client
-        self._acquire_cancel_scope: asyncio.Timeout | None = None
+        self._acquire_cancel_scope: CancelScope | None = None
         """Interrupts the wait for the lock when the lock is closed."""
 
     @property
@@ -559,7 +559,7 @@ class AsyncLock(AsyncLease):
         close_callbacks = self._store._pool.pending_lock_close_callbacks  # noqa: SLF001 -- the client closes waiting locks
         close_callbacks.add(self.aclose)
         try:
-            async with asyncio.timeout(None) as self._acquire_cancel_scope:
+            with CancelScope() as self._acquire_cancel_scope:
                 await self._acquire(deadline)
         except TimeoutError:
             raise Rejected(f"the lock {self._name} was closed before it was acquired") from None
@@ -575,8 +575,7 @@ class AsyncLock(AsyncLease):
     async def aclose(self) -> None:
         """Release the lock. If a task is still waiting to acquire this lock object, it gets `Rejected`."""
         if self._can_close() and self._acquire_cancel_scope is not None:
-            with suppress(RuntimeError):  # the wait is over
-                self._acquire_cancel_scope.reschedule(0)
+            self._acquire_cancel_scope.cancel()
         await super().aclose()
 
     def _check_held(self) -> None:

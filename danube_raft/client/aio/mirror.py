@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from typing import TYPE_CHECKING, Self, TypeAlias
 
+from danube_raft.client.aio.cancel_scope import CancelScope
 from danube_raft.client.aio.channel import resolve_future
 from danube_raft.client.aio.managed import (
     MAX_RETRY_BACKOFF_MS,
@@ -232,7 +233,7 @@ class AsyncConnection(AsyncManagedResource):
                 self._poll_cancel_scope.reschedule(loop.time())
 
         try:
-            async with asyncio.timeout(timeout_ms / 1_000):
+            with CancelScope(timeout_ms / 1_000):
                 await waiter
         except TimeoutError:
             raise Timeout(f"revision {revision} was not reached within {timeout_ms} ms") from None

@@ -21,6 +21,7 @@ from functools import partial
 from typing import Any, Protocol
 from weakref import WeakSet
 
+from danube_raft.client.aio.cancel_scope import CancelScope
 from danube_raft.client.aio.channel import AsyncChannel, resolve_future, sleep_ms
 from danube_raft.client.aio.permits import AsyncPermits
 from danube_raft.client.aio.subscriber import Subscriber, finish_calls
@@ -96,7 +97,7 @@ class AsyncPool:
     async def run_discovery(self, discover: Callable[[], Awaitable[None]], timeout_ms: float) -> bool:
         """Run `discover` while no other task does. Returns False if the wait for another task times out."""
         try:
-            async with asyncio.timeout(timeout_ms / 1000 if self._discovery_lock.locked() else None):
+            with CancelScope(timeout_ms / 1000 if self._discovery_lock.locked() else None):
                 await self._discovery_lock.acquire()
         except TimeoutError:
             return False
