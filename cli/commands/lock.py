@@ -178,7 +178,9 @@ def _delete_holder(store: MetadataStore, name: str, holder: Record) -> None:
             FAILED,
         )
     key = Key(holder.key)
-    if not store.txn(when(key.has(mod_revision=holder.mod_revision)).then(key.delete())):
+    # A holder that has only written a new value is still the same holder.
+    is_same_holder = key.has(create_revision=holder.create_revision, lease=holder.lease)
+    if not store.txn(when(is_same_holder).then(key.delete())):
         fail(f"cannot break lock {name!r}: the key {holder.key!r} has just changed. Check it with --who", FAILED)
 
 

@@ -204,8 +204,40 @@ async def test_lock_is_lost_if_its_key_is_recreated(danube_node):
                 # This blocks the event loop, so the lock has not started to watch its key.
                 with MetadataStore(danube_node.endpoint) as other_store:
                     other_store.delete(lock.key)
-                    other_store.put(lock.key, "theirs")
+                    other_store.put(lock.key, "theirs", lease=lock.id)
                 await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize("loss", ["delete", "no lease", "other lease", "revoke"])
+async def test_leader_keeps_lock_after_new_values_until_real_loss(danube_node, monkeypatch, loss):
+    examined_versions = asyncio.Queue()
+    is_own_record = async_lease.AsyncLock._is_own_record
+
+    def examine(lock, record):
+        examined_versions.put_nowait(record.version)
+        return is_own_record(lock, record)
+
+    monkeypatch.setattr(async_lease.AsyncLock, "_is_own_record", examine)
+    async with AsyncMetadataStore(danube_node.endpoint) as store, store.lease() as other_lease:
+        election = store.election("/leader")
+        # With this TTL, only the watch can report the loss in time.
+        leader = await election.campaign("starting", ttl_ms=600_000).open()
+        assert await examined_versions.get() == 1
+        assert await store.txn(when(leader.fence).then(Key(leader.key).put("ready", keep_lease=True)))
+        await store.put(leader.key, "serving", lease=leader)
+        assert [await examined_versions.get() for _ in range(2)] == [2, 3]
+        assert (leader.state, (await election.leader()).value) == (State.CONNECTED, "serving")
+
+        states = asyncio.Queue()
+        leader.add_listener(states.put_nowait)
+        if loss == "delete":
+            await store.delete(leader.key)
+        elif loss == "revoke":
+            await store.lease_revoke(leader)
+        else:
+            await store.put(leader.key, "theirs", lease=other_lease if loss == "other lease" else 0)
+        assert await asyncio.wait_for(states.get(), LIMIT_S) is State.LOST
+        await leader.aclose()
 
 
 async def test_losing_lock_cancels_async_with_body_and_fails_fenced_writes(danube_node):

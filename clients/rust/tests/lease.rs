@@ -158,6 +158,24 @@ async fn lock_passes_to_waiters_in_fifo_order() {
 }
 
 #[tokio::test]
+async fn holder_keeps_the_lock_after_it_writes_a_new_value() {
+    let cluster = Cluster::start(1);
+    let store = cluster.client();
+    let lock = store.lock("/locks/a").ttl(LONG_TTL).await.unwrap();
+    let lease = store.holder("/locks/a").await.unwrap().unwrap().lease;
+    for value in 0..20 {
+        let put = Step::put_with_lease(&lock.key(), value.to_string(), lease);
+        let fenced_put = Transaction::when([lock.fence()]).then([put]);
+        assert!(store.transact(&fenced_put).await.unwrap().held);
+    }
+    let early_loss = timeout(Duration::from_millis(200), lock.lost()).await;
+    assert!(early_loss.is_err(), "{early_loss:?}");
+
+    store.delete(&lock.key()).await.unwrap();
+    timeout(WAIT_LIMIT, lock.lost()).await.unwrap();
+}
+
+#[tokio::test]
 async fn lock_lost_in_an_outage_is_revoked_while_its_handle_is_alive() {
     let mut cluster = Cluster::start(1);
     let store = cluster.client();

@@ -52,7 +52,7 @@ from danube_raft.client.core.operation import (
     lock_list,
 )
 from danube_raft.client.core.pacing import LAST_TURN_MS
-from danube_raft.client.record import UnopenedLeaseId
+from danube_raft.client.record import DELETE, Record, UnopenedLeaseId
 from danube_raft.client.state import HOW_TO_OPEN, State, should_report_loss
 from danube_raft.client.transaction import Condition, Key
 from danube_raft.errors import (
@@ -646,22 +646,28 @@ class AsyncLock(AsyncLease):
         return False
 
     async def _watch_key(self) -> None:
-        """Mark the lock as lost when its key is deleted or modified."""
+        """Mark the lock as lost when its key is deleted, or detached from its lease."""
         while True:
             # `_keep_alive` detects unreachable nodes, so errors are ignored here.
             with suppress(DanubeRaftError):
                 records, _, watch = await self._store.list_and_watch(self.key, keys_only=True)
                 async with watch:
-                    # A key that was deleted and recreated no longer represents this lock.
-                    existing_keys = [(record.key, record.create_revision) for record in records]
-                    if (self.key, self._token) not in existing_keys or await self._wait_for_key_change(watch):
+                    if not any(map(self._is_own_record, records)) or await self._wait_for_key_loss(watch):
                         self._mark_lost("its key was deleted or modified")
                         return
             await asyncio.sleep(MAX_RETRY_BACKOFF_MS / 1_000)
 
-    async def _wait_for_key_change(self, watch: AsyncWatch) -> bool:
-        """Wait for a change of the lock's key, ignoring longer keys. Returns False if the watch is closed."""
+    async def _wait_for_key_loss(self, watch: AsyncWatch) -> bool:
+        """Wait until the key no longer represents this lock. Returns False if the watch is closed."""
         async for event in watch:
-            if event.key == self.key:
+            # The watch covers a prefix, so it can match longer keys.
+            if event.key == self.key and (event.kind == DELETE or not self._is_own_record(event.record)):
                 return True
         return False
+
+    def _is_own_record(self, record: Record) -> bool:
+        """Whether a record represents this lock, whatever its value is.
+
+        A recreated key fails the fence. A key with another lease can expire while this lease is still being renewed.
+        """
+        return record.key == self.key and record.create_revision == self._token and record.lease == self._id

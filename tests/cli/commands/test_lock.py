@@ -89,6 +89,21 @@ def test_break_releases_etcd_leader_that_resumed_with_another_lease(live_node, r
         assert store.keys("/lock/resumed/") == []
 
 
+def test_break_releases_holder_that_writes_a_new_value(live_node, run_live, monkeypatch):
+    get_prefix = MetadataStore.get_prefix
+
+    def read_then_update(store, *args, **options):
+        records = get_prefix(store, *args, **options)
+        store.put(records[0].key, b"busy", lease=records[0].lease)
+        return records
+
+    with MetadataStore(live_node.endpoint) as store, store.lease() as lease:
+        store.try_lock("/lock/updated", lease)
+        monkeypatch.setattr(MetadataStore, "get_prefix", read_then_update)
+        assert run_live("elect", "/lock/updated", "--break").code == 0
+        assert not store.delete(f"/lock/updated/{lease.id}")
+
+
 def test_break_keeps_key_that_changed_after_it_was_read(live_node, run_live, monkeypatch):
     get_prefix = MetadataStore.get_prefix
 

@@ -13,7 +13,7 @@ use tokio::time::{sleep, Instant};
 use super::{Lease, SharedLease, RETRY_BACKOFF_MIN};
 use crate::client::{milliseconds, Client};
 use crate::error::{Error, Reason, Result};
-use crate::record::Record;
+use crate::record::{Kind, Record};
 use crate::state::{deadline_after, State};
 use crate::transaction::Condition;
 use crate::wire::Fields;
@@ -135,7 +135,8 @@ impl LockOptions {
                         name: self.name,
                         token,
                     };
-                    tokio::spawn(watch_lock_key(lock.lease.shared.clone(), lock.key(), token));
+                    let shared = lock.lease.shared.clone();
+                    tokio::spawn(watch_lock_key(shared, lock.key(), token, lock.lease.id()));
                     return Ok(lock);
                 }
                 Err(error) if error.reason() != Some(Reason::LeaseNotFound) => return Err(error),
@@ -239,32 +240,38 @@ impl<'a> IntoFuture for LockRequest<'a> {
     }
 }
 
-/// Marks a lock as lost when its key is deleted or modified.
-async fn watch_lock_key(shared: Arc<SharedLease>, key: String, fencing_token: u64) {
-    let key_change = async {
+/// Marks a lock as lost when its key is deleted, or detached from its lease.
+async fn watch_lock_key(shared: Arc<SharedLease>, key: String, fencing_token: u64, lease_id: u64) {
+    let key_loss = async {
         // Errors are retried. Detecting an outage is left to the lease.
-        while !matches!(wait_for_key_change(&shared.client, &key, fencing_token).await, Ok(true)) {
+        while !matches!(
+            wait_for_key_loss(&shared.client, &key, fencing_token, lease_id).await,
+            Ok(true)
+        ) {
             sleep(MAX_RETRY_BACKOFF).await;
         }
     };
-    if shared.hold(key_change).await.is_ok() {
+    if shared.hold(key_loss).await.is_ok() {
         shared.mark_lost("the lock key was deleted or modified");
     }
 }
 
-/// Waits until the key is deleted or modified. Returns false if the watch closes first.
-async fn wait_for_key_change(client: &Client, key: &str, fencing_token: u64) -> Result<bool> {
+/// Waits until the key no longer represents the lock. Returns false if the watch closes first.
+async fn wait_for_key_loss(client: &Client, key: &str, fencing_token: u64, lease_id: u64) -> Result<bool> {
     let client = client.skip_non_utf8_keys();
     let listing = client.range(key).for_watch().keys_only().await?;
-    let is_lock_key = |record: &Record| record.key == key && record.create_revision == fencing_token;
-    if !listing.records.iter().any(is_lock_key) {
+    // A recreated key fails the fence. A key with another lease can expire while this lease is still being renewed.
+    let is_own_record =
+        |record: &Record| record.key == key && record.create_revision == fencing_token && record.lease == lease_id;
+    if !listing.records.iter().any(is_own_record) {
         return Ok(true);
     }
 
     let mut watch = client.watch(key).from(listing.revision + 1).keys_only().await?;
     while let Some(event) = watch.next().await {
+        let event = event?;
         // The watch covers a prefix, so it can match other keys.
-        if event?.record.key == key {
+        if event.record.key == key && (event.kind == Kind::Delete || !is_own_record(&event.record)) {
             return Ok(true);
         }
     }
@@ -293,6 +300,9 @@ pub struct Lock {
 
 impl Lock {
     /// Returns the key that represents this holder. Deleting the key forcibly releases the lock.
+    ///
+    /// The holder may write a new value to the key with [`crate::Step::put_with_lease`] and the key's current lease. A
+    /// write with any other lease, or without a lease, makes the holder lose the lock.
     #[must_use]
     pub fn key(&self) -> String {
         format!("{}/{}", self.name, self.lease.id())

@@ -445,7 +445,7 @@ pub(crate) mod tests {
     use tokio::time::advance;
 
     use super::*;
-    use crate::watch::tests::{hold_clock, listing, FakeNode};
+    use crate::watch::tests::{hold_clock, FakeNode};
     use crate::wire::zmtp::tests::{with_timeout, WAIT_LIMIT};
 
     const LEASE_ID: u64 = 7;
@@ -597,7 +597,11 @@ pub(crate) mod tests {
         node.serve("lease_grant", vec![LEASE_ID.into()]).await;
         node.serve("lock", vec![4.into(), 0.into()]).await;
         let lock = lock_task.await.unwrap().unwrap();
-        node.serve("range", listing(&lock.key(), 5)).await;
+        // Only the create_revision differs from the holder's record.
+        let numbers = [5, 5, 1, LEASE_ID, 0].map(Value::from);
+        let record = Value::Array([&[lock.key().into(), Value::Nil], &numbers[..]].concat());
+        let listing = vec![Value::Array(vec![record]), Value::Nil, 5.into(), 1.into()];
+        node.serve("range", listing).await;
         with_timeout(lock.lost()).await;
     }
 
