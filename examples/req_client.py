@@ -10,6 +10,7 @@ A *call* is one operation, such as a put. It consists of *attempts*, each of whi
 waits for a limited time. If an attempt fails, the call pauses briefly and tries the next node.
 
     Client       runs calls, reads and watches
+    Record       a key with its value and revisions, which a fenced write compares
     _Session     the client ID, serial and revision, which make retries and reads correct
     _Retries     the timeouts and pauses of one call
     _Nodes       the order of the nodes, and their connections
@@ -18,6 +19,7 @@ waits for a limited time. If an attempt fails, the call pauses briefly and tries
 
 from __future__ import annotations
 
+import math
 import os
 import random
 import secrets
@@ -131,6 +133,19 @@ class Uncertain(Exception):
     """The request has no result. If it is a write, it may have been applied, or may still be applied."""
 
 
+class Record(NamedTuple):
+    """A key at some revision. In the event of a delete, only `key` and `mod_revision` have a meaning."""
+
+    key: str
+    value: bytes | None
+    create_revision: int
+    """It stays the same until the key is deleted, and is higher after each recreation, so it is a fencing token."""
+    mod_revision: int
+    """The revision of the last change."""
+    version: int
+    lease: int
+
+
 class _Response(NamedTuple):
     """The outcome of one attempt."""
 
@@ -166,39 +181,59 @@ class Client:
         if hasattr(self, "_nodes"):  # the constructor may have failed
             self.close()
 
-    def call(self, op: str, *args: object, wait_ms: int = 0, consistency: str | None = None) -> Sequence[Any]:
+    def call(
+        self, op: str, *args: object, wait_ms: int = 0, consistency: str | None = None, limit_ms: float = math.inf
+    ) -> Sequence[Any]:
         """Run an operation, and return its result fields. Raises Rejected or Uncertain.
 
-        `wait_ms` extends each timeout, for an operation that makes the node wait.
+        `wait_ms` extends each timeout, for an operation that makes the node wait. `limit_ms` limits the whole call,
+        with all its attempts and pauses. Give a renewal the time that its lease has left. Only the lookup of a host
+        name can exceed the limit.
         """
+        if not limit_ms > 0:
+            raise Rejected(TIMEOUT, f"{op} was not sent, because limit_ms = {limit_ms} leaves no time")
         if self._pid != os.getpid():
             self._leave_parent_process()
         if not self._call_lock.acquire(blocking=False):
             raise RuntimeError("this Client is in use by another thread: give each thread its own Client")
         try:
-            return self._retry_until_done(op, args, wait_ms, consistency)
+            return self._retry_until_done(op, args, wait_ms, consistency, time.monotonic() + limit_ms / 1_000)
         finally:
             self._call_lock.release()
 
     def read(self, prefix: str) -> tuple[dict[str, bytes], int]:
         """Return the values under a prefix, and the revision from which `watch` continues."""
-        records, token, revision, *_ = self.call("range", prefix)
-        # The token makes the node read the next page at the revision of the first.
-        while token is not None:
-            page, token, revision, *_ = self.call("range", prefix, None, token)
-            records += page
+        rows, revision = self._read_pages(prefix)
+        return {key: value for key, value, *_ in rows}, revision
 
-        values = {key: value for key, value, *_ in records}
-        return values, revision
+    def read_records(self, prefix: str) -> tuple[dict[str, Record], int]:
+        """Like `read`, but with a Record in place of each value."""
+        rows, revision = self._read_pages(prefix)
+        return {row[0]: _parse_record(row) for row in rows}, revision
 
     def watch(self, prefix: str, revision: int) -> Iterator[tuple[int, str, bytes | None]]:
         """Yield (PUT or DELETE, key, value) for each change after `revision`, without gaps or duplicates."""
+        for kind, (key, value, *_), *_ in self._poll_events(prefix, revision):
+            yield kind, key, value
+
+    def watch_records(self, prefix: str, revision: int) -> Iterator[tuple[int, Record]]:
+        """Like `watch`, but yield (PUT or DELETE, Record)."""
+        for kind, row, *_ in self._poll_events(prefix, revision):
+            yield kind, _parse_record(row)
+
+    def _read_pages(self, prefix: str) -> tuple[list[Any], int]:
+        rows, token, revision, *_ = self.call("range", prefix)
+        # The token makes the node read the next page at the revision of the first.
+        while token is not None:
+            page, token, revision, *_ = self.call("range", prefix, None, token)
+            rows += page
+        return rows, revision
+
+    def _poll_events(self, prefix: str, revision: int) -> Iterator[Any]:
         while True:
             # Each poll returns the revision after which the next continues, on whichever node.
             events, revision = self._poll(prefix, revision)
-            for kind, record, *_ in events:
-                key, value, *_ = record
-                yield kind, key, value
+            yield from events
 
     def _leave_parent_process(self) -> None:
         """Replace what a forked process has inherited."""
@@ -212,7 +247,7 @@ class Client:
         self._pid = os.getpid()
 
     def _retry_until_done(
-        self, op: str, args: Sequence[object], wait_ms: int, consistency: str | None
+        self, op: str, args: Sequence[object], wait_ms: int, consistency: str | None, limit_at: float
     ) -> Sequence[Any]:
         """Make attempts until one has a result, or until further attempts are pointless."""
         session = self._session
@@ -222,7 +257,7 @@ class Client:
         serial = session.serial
         body = [session.client_id, serial, serial, *args]
 
-        retries = self._plan_retries(op, len(self._packer.pack(args)), wait_ms)
+        retries = self._plan_retries(op, len(self._packer.pack(args)), wait_ms, limit_at)
         may_be_applied = False
         while True:
             # Once an attempt may have been applied, the later ones repeat its revision. That identifies them as
@@ -230,7 +265,8 @@ class Client:
             if not may_be_applied:
                 min_revision = session.min_revision
             header = [PROTOCOL_VERSION, op, serial, retries.node_timeout_ms, consistency, min_revision]
-            response = self._nodes.attempt(serial, self._packer.pack(header + body), retries.client_timeout_ms)
+            request = self._packer.pack(header + body)
+            response = self._nodes.attempt(serial, request, retries.client_timeout_ms, limit_at)
 
             session.observe(response)
             if response.status == OK:
@@ -242,11 +278,11 @@ class Client:
             if not self._prepare_retry(op, response.status, retries):
                 raise _build_error(op, response, may_be_applied)
 
-    def _plan_retries(self, op: str, size_bytes: int, wait_ms: int) -> _Retries:
+    def _plan_retries(self, op: str, size_bytes: int, wait_ms: int, limit_at: float) -> _Retries:
         if op != "watch_poll":
-            return _Retries(RETRY_S, size_bytes, wait_ms, spread_ms=0)
+            return _Retries(RETRY_S, size_bytes, wait_ms, spread_ms=0, limit_at=limit_at)
         retry_s = POLL_RETRY_FACTOR * RETRY_S + SPREADS_PER_RETRY_TIME * self._spread_ms / 1_000
-        return _Retries(retry_s, size_bytes, wait_ms, self._spread_ms)
+        return _Retries(retry_s, size_bytes, wait_ms, self._spread_ms, limit_at)
 
     def _prepare_retry(self, op: str, status: int, retries: _Retries) -> bool:
         """Pause, and choose the node and the timeouts of the next attempt. Returns False if the call must fail."""
@@ -269,7 +305,7 @@ class Client:
         for _ in range(len(self._nodes.endpoints)):
             if retries.measure_remaining_ms() < 0:
                 break
-            if self._nodes.attempt(0, _SMALL_READ, retries.choose_small_read_ms()).status == OK:
+            if self._nodes.attempt(0, _SMALL_READ, retries.choose_small_read_ms(), retries.limit_at).status == OK:
                 return True
             self._nodes.move_to_next()
         return False
@@ -309,6 +345,16 @@ class Client:
         return events, revision
 
 
+def _parse_record(row: Sequence[Any]) -> Record:
+    return Record(*row[: len(Record._fields)])
+
+
+def _shorten_to_limit(duration_ms: int, limit_at: float) -> int:
+    """Return the part of a wait that ends by `limit_at`, which is a time of `time.monotonic` or infinite."""
+    remaining_ms = 1_000 * (limit_at - time.monotonic())
+    return math.ceil(min(duration_ms, max(0, remaining_ms)))
+
+
 def _build_error(op: str, response: _Response, may_be_applied: bool) -> Exception:
     """Return the error of a call whose last attempt had this response."""
     message = response.result[0]
@@ -346,8 +392,11 @@ class _Session:
 class _Retries:
     """The timeouts and pauses of one call. Correctness needs only the deadline; the rest is tuning."""
 
-    def __init__(self, retry_s: float, size_bytes: int, wait_ms: int, spread_ms: int) -> None:
-        self._deadline = time.monotonic() + retry_s
+    def __init__(self, retry_s: float, size_bytes: int, wait_ms: int, spread_ms: int, limit_at: float) -> None:
+        self.limit_at = limit_at
+        """The caller's limit, at which even an attempt in flight ends."""
+        self._deadline = min(time.monotonic() + retry_s, limit_at)
+        """No attempt starts after this time."""
         self._size_bytes = size_bytes
         self._spread_ms = spread_ms
         self._failure_count = 0
@@ -377,7 +426,8 @@ class _Retries:
         if starts_round:
             # The handshakes of thousands of watches would otherwise delay the lease renewals, which are more urgent.
             max_pause_s = max(max_pause_s, self._spread_ms / 1_000)
-        time.sleep(random.random() * max_pause_s)
+        remaining_s = max(0, self.limit_at - time.monotonic())
+        time.sleep(min(random.random() * max_pause_s, remaining_s))
 
         self._failure_count += 1
         self._backoff_s = min(2 * self._backoff_s, MAX_BACKOFF_S)
@@ -425,7 +475,7 @@ class _Retries:
         # The node ends the last attempt soon after the deadline. Only a slow transfer can make it last longer.
         self.node_timeout_ms = self._wait_ms + min(attempt_ms, remaining_ms + ATTEMPT_MS)
         self.client_timeout_ms = self.node_timeout_ms + (TRANSFER_MS if allows_slow_transfer else RESPONSE_MS)
-        return remaining_ms >= 0
+        return remaining_ms >= 0 and time.monotonic() < self.limit_at
 
 
 class _Nodes:
@@ -453,14 +503,14 @@ class _Nodes:
         self.endpoints.append(self.endpoints.pop(0))
         self.is_current_node_old = False
 
-    def attempt(self, request_id: int, request: bytes, timeout_ms: int) -> _Response:
+    def attempt(self, request_id: int, request: bytes, timeout_ms: int, limit_at: float) -> _Response:
         """Send a request to the current node, and return its response or the reason why there is none."""
         endpoint = self.endpoints[0]
         try:
             connection = self._take_connection(endpoint)
-            response = connection.exchange(request_id, request, timeout_ms)
+            response = connection.exchange(request_id, request, timeout_ms, limit_at)
         except _StaleConnection:
-            return self.attempt(request_id, request, timeout_ms)
+            return self.attempt(request_id, request, timeout_ms, limit_at)
         except _NoResponse as failure:
             return _Response(failure.status, [f"no response from {endpoint}; check the endpoints and the access key"])
 
@@ -521,6 +571,8 @@ class _Connection:
         self._address = address
         self._created_at = time.monotonic()
         self._has_responded = False
+        self._limit_at = math.inf
+        """No wait of the current exchange lasts beyond this time."""
         self._socket = socket
         self._poller = zmq.Poller()
         self._poller.register(socket, zmq.POLLIN)
@@ -532,14 +584,15 @@ class _Connection:
         """A socket is writable from `connect` until ZeroMQ gives up its connection."""
         return not int(self._socket.get(zmq.EVENTS)) & _POLLOUT
 
-    def exchange(self, request_id: int, request: bytes, timeout_ms: int) -> _Response:
+    def exchange(self, request_id: int, request: bytes, timeout_ms: int, limit_at: float) -> _Response:
         """Send a request and receive its response.
 
         Raises _NoResponse or _StaleConnection. Any error closes the connection.
         """
+        self._limit_at = limit_at
         try:
             if self._needs_handshake:
-                self._socket.poll(min(timeout_ms, UNREACHABLE_MS), zmq.POLLOUT)
+                self._socket.poll(_shorten_to_limit(min(timeout_ms, UNREACHABLE_MS), limit_at), zmq.POLLOUT)
             elif timeout_ms > MAX_SHORT_ATTEMPT_MS and not self._has_responded:
                 self._probe(timeout_ms)
             # A blocking send would never return if ZeroMQ has just given up the connection.
@@ -571,7 +624,7 @@ class _Connection:
         """Raises _NoResponse or _StaleConnection, unless a silent probe is worth waiting for."""
         # Only the connection from the constructor of a client can be this old.
         is_old = time.monotonic() - self._created_at > UNREACHABLE_MS / 1_000
-        is_reachable = _is_host_reachable(self._address, UNREACHABLE_MS - PROBE_MS)
+        is_reachable = _is_host_reachable(self._address, _shorten_to_limit(UNREACHABLE_MS - PROBE_MS, self._limit_at))
         if self._poller.poll(0):
             return  # the response has arrived during the check
         if not is_reachable:
@@ -588,11 +641,11 @@ class _Connection:
         """Return whether a response has arrived in time. Raises _NoResponse if the connection fails."""
         remaining_ms = timeout_ms
         step_ms = FIRST_CHECK_MS
-        while not self._poller.poll(step_ms):
+        while not self._poller.poll(_shorten_to_limit(step_ms, self._limit_at)):
             if self.is_given_up():
                 raise _NoResponse(DISCONNECTED)
             remaining_ms -= step_ms
-            if remaining_ms <= 0:
+            if remaining_ms <= 0 or time.monotonic() >= self._limit_at:
                 return False
             step_ms = min(remaining_ms, CHECK_INTERVAL_MS)
         return True

@@ -34,7 +34,8 @@ class TimedClient(Client):
     def sleep(self, duration_s):
         self.now_s += duration_s
 
-    def _attempt(self, _request_id, request, timeout_ms):
+    def _attempt(self, _request_id, request, timeout_ms, limit_at):
+        timeout_ms = req_client._shorten_to_limit(timeout_ms, limit_at)
         self.requests.append(codec.unpack(request))
         duration_s, status, result = self._respond(self.requests[-1])
         self.sleep(min(duration_s, timeout_ms / 1_000))
@@ -315,3 +316,27 @@ def test_watch_raises_if_an_outage_lasts(monkeypatch):
 
     with closing(TimedClient(monkeypatch, respond)) as client, pytest.raises(Rejected, match="no leader"):
         next(client.watch("/", 1))
+
+
+@pytest.mark.parametrize("op", ["lease_keep_alive", "put", "watch_poll"])
+def test_call_ends_at_its_limit_whatever_fails(monkeypatch, op):
+    rng = random.Random(1)
+    monkeypatch.setattr(req_client, "random", rng)
+
+    def fail(_request):
+        return rng.choice((0, 0.3, 1_000)), rng.choice((12, 13, 14, 100, req_client.DISCONNECTED)), ["failed"]
+
+    with closing(TimedClient(monkeypatch, fail)) as client:
+        client._spread_ms = 75_000
+        for _ in range(200):
+            started_at, limit_ms = client.now_s, rng.uniform(1, 29_000)
+            with pytest.raises((Rejected, Uncertain)):
+                client.call(op, [1], wait_ms=rng.choice((0, 20_000)), limit_ms=limit_ms)
+            assert 1_000 * (client.now_s - started_at) == pytest.approx(limit_ms, abs=2)
+
+
+@pytest.mark.parametrize("limit_ms", [0, -5.5, float("nan")])
+def test_call_without_time_is_not_sent(monkeypatch, limit_ms):
+    with closing(TimedClient(monkeypatch, None)) as client, pytest.raises(Rejected, match="was not sent") as raised:
+        client.call("lease_keep_alive", [1], limit_ms=limit_ms)
+    assert (raised.value.status, client.requests) == (req_client.TIMEOUT, [])

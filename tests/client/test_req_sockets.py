@@ -332,3 +332,18 @@ def test_green_zmq_lets_other_greenlets_run(node, other_node):
     path = Path(req_client.__file__)
     completed = run_command(sys.executable, "-c", GREEN_PROGRAM, path, node.endpoint, other_node.endpoint)
     assert completed.stdout.startswith("1 False\nthis Client is in use"), completed.stderr
+
+
+@pytest.mark.parametrize("wait_ms", [0, 600_000], ids=["request", "probe"])
+@pytest.mark.parametrize("source", ["", "127.0.0.1:0;"], ids=["plain", "with source"])
+def test_limit_ends_attempt_at_silent_node(monkeypatch, wait_ms, source):
+    for name in ("ATTEMPT_MS", "PROBE_MS", "UNREACHABLE_MS"):
+        monkeypatch.setattr(req_client, name, 600_000)
+    monkeypatch.setattr(req_client, "MAX_SHORT_ATTEMPT_MS", 1_000_000)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        ThreadPoolExecutor(1) as pool,
+        closing(Client([f"{source}127.0.0.1:{listener.getsockname()[1]}"])) as client,
+    ):
+        renewal = pool.submit(client.call, "lease_keep_alive", [1], wait_ms=wait_ms, limit_ms=100)
+        assert isinstance(renewal.exception(TIMEOUT_S), req_client.Uncertain)

@@ -107,6 +107,23 @@ def test_read_returns_all_pages(cluster):
         assert client.read("/pages/") == (expected, revisions[-1])
 
 
+def test_records_have_revisions_and_lease(cluster):
+    with connect(cluster, cluster.await_leader()) as client:
+        lease, *_ = client.call("lease_grant", 600_000)
+        created, *_ = client.call("put", "/records/a", b"1")
+        assert client.read_records("/records/") == (
+            {"/records/a": ("/records/a", b"1", created, created, 1, 0)},
+            created,
+        )
+
+        updated, *_ = client.call("put", "/records/a", b"2", False, lease)
+        client.call("delete", "/records/a")
+        changes = client.watch_records("/records/", created)
+        assert next(changes) == (PUT, req_client.Record("/records/a", b"2", created, updated, 2, lease))
+        kind, record = next(changes)
+        assert (kind, record.key, record.mod_revision) == (DELETE, "/records/a", updated + 1)
+
+
 def test_rejection_has_status_and_cause(cluster):
     with connect(cluster, cluster.await_leader()) as client, pytest.raises(Rejected, match="must be bytes") as raised:
         client.call("put", "/a", {"partitions": 3})
