@@ -143,10 +143,10 @@ kubectl() { shift 3; "$@"; }
 """
 
 
-def move_data_away(directory):
+def move_data_away(directory, command):
     """The host is new, so the only data that a repetition could move is the restored data."""
     write = LaterWrite(directory)
-    yield Trial([GuideScript(RECOVER_GUIDE, f"mv -T /{directory}", STAND_INS), write], read_files, write.is_kept)
+    yield Trial([GuideScript(RECOVER_GUIDE, command, STAND_INS), write], read_files, write.is_kept)
 
 
 def export_log_history():
@@ -260,8 +260,13 @@ PROCEDURES = [
     row("node recover --from etcd", partial(recover_from, lambda _: ETCD_SNAPSHOT), 1),
     row("node start", start_node, 1),
     row("cluster start", start_cluster, 1, has_target=False),
-    row("move the data away on a host", partial(move_data_away, "var/lib/danube-raft"), 6, has_target=False),
-    row("move the data away in a pod", partial(move_data_away, "data/node"), 2, has_target=False),
+    row(
+        "move the data away on a host",
+        partial(move_data_away, "var/lib/danube-raft", 'mv -T "$data"'),
+        6,
+        has_target=False,
+    ),
+    row("move the data away in a pod", partial(move_data_away, "data/node", "mv -T /data/node"), 2, has_target=False),
     row("export a log history", export_log_history, 3),
     row("swap back by renaming", swap_back_by_renaming, 5),
     row("swap back with a snapshot", swap_back_with_snapshot, 3),
