@@ -12,11 +12,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::select_ok;
+use rustix::io::Errno;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{lookup_host, TcpStream};
 use tokio::sync::mpsc::{unbounded_channel, UnboundedReceiver, UnboundedSender};
@@ -44,6 +45,7 @@ const SLOW_LOOKUP_DURATION: Duration = Duration::from_millis(100);
 const REPLACEMENT_INTERVAL: Duration = Duration::from_secs(1);
 /// A connection is considered lost when the peer has been unreachable for this long.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
+const SHORTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A notification from the connection to a request.
 #[derive(Debug)]
@@ -369,7 +371,8 @@ async fn connect(
             Box::pin(async move {
                 let stream = timeout(TCP_CONNECT_TIMEOUT, TcpStream::connect(address))
                     .await
-                    .map_err(|_| timeout_failure())??;
+                    .map_err(|_| timeout_failure())?
+                    .inspect_err(|error| log_descriptor_shortage(endpoint, error))?;
                 configure_socket(&stream)?;
                 let handshake = perform_handshake(stream, key, key_source);
                 handshake_timeout.run(handshake).await.ok_or_else(timeout_failure)?
@@ -394,6 +397,22 @@ async fn connect(
         let _ = spawn_blocking(move || keyring.record_rejection(&name, &key)).await;
     }
     Err(Failure::AuthFailed(format!("{endpoint} {cause}")))
+}
+
+/// Warns if the process has run out of file descriptors, because a watch or mirror retries without returning an error.
+fn log_descriptor_shortage(endpoint: &str, error: &std::io::Error) {
+    /// When the next warning is due, in seconds since `STARTED_AT`.
+    static NEXT_WARNING_AT_S: AtomicU64 = AtomicU64::new(0);
+    static STARTED_AT: LazyLock<std::time::Instant> = LazyLock::new(std::time::Instant::now);
+
+    if !matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE)) {
+        return;
+    }
+    let now_s = STARTED_AT.elapsed().as_secs();
+    if now_s >= NEXT_WARNING_AT_S.load(Ordering::Relaxed) {
+        NEXT_WARNING_AT_S.store(now_s + SHORTAGE_LOG_INTERVAL.as_secs(), Ordering::Relaxed);
+        tracing::warn!("cannot connect to {endpoint}: {error}; see `ulimit -n`");
+    }
 }
 
 /// Configures TCP so that the kernel detects a dead peer, whether the connection is idle or sending.

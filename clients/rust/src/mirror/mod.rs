@@ -149,7 +149,7 @@ impl<'a> IntoFuture for MirrorRequest<'a> {
 
             let load_job = || async move {
                 // There is no data to serve yet, so a failure of the first listing is returned to the caller.
-                let watch = updater.load(prefixes).await?;
+                let watch = updater.load(prefixes, None).await?;
                 tokio::spawn(updater.run(watch));
                 Ok(())
             };
@@ -360,6 +360,7 @@ struct Updater {
 
 impl Updater {
     async fn run(mut self, mut watch: Watch) {
+        let mut backoff = Duration::ZERO;
         let error = loop {
             let Some(error) = self.apply_changes(&mut watch).await else {
                 return;
@@ -369,7 +370,21 @@ impl Updater {
             if !error.is_transient() && !is_node_local {
                 break error;
             }
-            watch = match self.reload().await {
+
+            // Listings may succeed although every watch fails. Only the first such failure is retried at once.
+            if watch.has_worked() {
+                backoff = Duration::ZERO;
+            }
+            if !backoff.is_zero() {
+                tracing::debug!("the watch of a mirror has failed again, reloading in {backoff:?}: {error}");
+                if !self.pause(backoff).await {
+                    return;
+                }
+            }
+            let watchless_since = self.view.borrow().disconnected_at.filter(|_| !backoff.is_zero());
+            backoff = (2 * backoff).clamp(RELOAD_BACKOFF_MIN, MAX_RELOAD_BACKOFF);
+
+            watch = match self.reload(watchless_since).await {
                 Ok(Some(watch)) => watch,
                 Ok(None) => return,
                 Err(error) => break error,
@@ -422,15 +437,15 @@ impl Updater {
         if prefixes.len() > MAX_PREFIXES {
             prefixes = vec![String::new()];
         }
-        *watch = self.load(prefixes.into()).await?;
+        *watch = self.load(prefixes.into(), None).await?;
         Ok(())
     }
 
-    async fn reload(&mut self) -> Result<Option<Watch>> {
+    async fn reload(&mut self, disconnected_at: Option<Instant>) -> Result<Option<Watch>> {
         let mut backoff = RELOAD_BACKOFF_MIN;
         let prefixes = self.view.borrow().prefixes.clone();
         loop {
-            match self.load(prefixes.clone()).await {
+            match self.load(prefixes.clone(), disconnected_at).await {
                 Err(error @ Error::Fatal(_)) => tracing::warn!("the mirror of {prefixes:?} is suspended: {error}"),
                 Err(error) if error.is_transient() => {
                     tracing::debug!("failed to reload the mirror of {prefixes:?}, retrying: {error}");
@@ -438,20 +453,29 @@ impl Updater {
                 other => return other.map(Some),
             }
 
-            self.view.send_if_modified(|view| {
-                view.disconnected_at.get_or_insert_with(Instant::now);
-                false
-            });
-            tokio::select! {
-                () = sleep(backoff) => {}
-                () = self.view.closed() => return Ok(None),
+            if !self.pause(backoff).await {
+                return Ok(None);
             }
             backoff = MAX_RELOAD_BACKOFF.min(2 * backoff);
         }
     }
 
+    /// Marks the mirror as disconnected, and waits. Returns `false` if the mirror is dropped in the meantime.
+    async fn pause(&self, duration: Duration) -> bool {
+        self.view.send_if_modified(|view| {
+            view.disconnected_at.get_or_insert_with(Instant::now);
+            false
+        });
+        tokio::select! {
+            () = sleep(duration) => true,
+            () = self.view.closed() => false,
+        }
+    }
+
     /// Lists the records under at least one prefix, and starts a watch at the next revision.
-    async fn load(&mut self, prefixes: Arc<[String]>) -> Result<Watch> {
+    ///
+    /// Until a node serves that watch, the mirror counts as disconnected, since `disconnected_at` or since now.
+    async fn load(&mut self, prefixes: Arc<[String]>, disconnected_at: Option<Instant>) -> Result<Watch> {
         let mut view = View {
             prefixes: prefixes.clone(),
             ..View::default()
@@ -482,6 +506,7 @@ impl Updater {
         }
 
         let watch = watch_request.await?;
+        view.disconnected_at = Some(disconnected_at.unwrap_or_else(Instant::now));
         let old_record_count = self.view.borrow().entries.len();
         self.publish_view(view, old_record_count);
         Ok(watch)

@@ -87,6 +87,42 @@ async fn mirror_reloads_after_a_compaction() {
 }
 
 #[tokio::test]
+async fn mirror_backs_off_and_is_suspended_while_every_watch_fails() {
+    let mut node = FakeNode::start().await;
+    let store = node.client();
+    let (mirror, mut watch) = mirror(&mut node, &store).await;
+    let mut reload_count = 0;
+    while mirror.state() == State::Connected {
+        assert!(reload_count < 10, "the mirror reloads without a pause");
+        reload_count += 1;
+        node.send(watch, 7, vec!["compacted".into(), 8.into()]).await;
+        node.serve("range", listing("/a2", 9)).await;
+        watch = node.expect_request("watch").await.id;
+    }
+    assert_eq!(mirror.state(), State::Suspended);
+
+    node.send_events(watch, vec![put("/a1", 10, 1)], false).await;
+    with_timeout(mirror.wait(10)).await.unwrap();
+    assert_eq!(mirror.state(), State::Connected);
+}
+
+#[tokio::test]
+async fn mirror_is_suspended_if_no_node_serves_its_first_watch() {
+    let mut node = FakeNode::start().await;
+    let store = node.client();
+    let load_task = tokio::spawn(async move { store.mirror("/a").await });
+    node.serve("range", listing("/a1", 4)).await;
+    let mirror = load_task.await.unwrap().unwrap();
+    assert_eq!(mirror.state(), State::Connected);
+    with_timeout(async {
+        while mirror.state() != State::Suspended {
+            sleep(RELOAD_BACKOFF_MIN).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn applying_a_large_revision_yields_to_other_tasks() {
     const EVENT_COUNT: usize = 10 * EVENTS_PER_YIELD;
     let mut updater = Updater {

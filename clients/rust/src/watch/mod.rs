@@ -248,6 +248,7 @@ fn create_watch(client: Client, arguments: Arguments, start_revision: u64, clust
         received_revision: start_revision - 1,
         revision: start_revision - 1,
         is_connected_to_node: false,
+        has_worked: false,
         is_closed: false,
     };
     (task, watch)
@@ -291,6 +292,7 @@ pub struct Watch {
     received_revision: u64,
     revision: u64,
     is_connected_to_node: bool,
+    has_worked: bool,
     is_closed: bool,
 }
 
@@ -347,6 +349,7 @@ impl Watch {
     fn consume_batch(&mut self, batch: EventBatch) {
         self.received_revision = batch.revision;
         self.is_connected_to_node = batch.is_connected_to_node;
+        self.has_worked |= batch.is_connected_to_node;
         self.events = batch.events.into();
 
         self.shared.queued_batch_count.fetch_sub(1, Ordering::Relaxed);
@@ -369,6 +372,11 @@ impl Watch {
     /// Whether a node was serving the watch as of the last message.
     pub(crate) fn is_connected_to_node(&self) -> bool {
         self.is_connected_to_node
+    }
+
+    /// Whether any batch so far has come from a node.
+    pub(crate) fn has_worked(&self) -> bool {
+        self.has_worked
     }
 
     /// Requests a progress mark soon. The mark is delivered through `changes`.
