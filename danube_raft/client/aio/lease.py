@@ -35,6 +35,7 @@ from danube_raft.client.aio.managed import (
     RETRY_BACKOFF_MIN_MS,
     TRANSIENT_ERRORS,
     AsyncManagedResource,
+    start_background_task,
 )
 from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.aio.subscriber import finish_calls, get_mirror_open_times
@@ -294,7 +295,7 @@ class AsyncLease(AsyncManagedResource):
 
         self._loop = asyncio.get_running_loop()
         self._background_tasks = [
-            asyncio.create_task(self._run_background_task(self._keep_alive), name="danube-raft-lease")
+            start_background_task(self._run_background_task(self._keep_alive), name="danube-raft-lease")
         ]
         self._update_state()
 
@@ -569,7 +570,7 @@ class AsyncLock(AsyncLease):
 
         self._update_state()
         self._background_tasks.append(
-            asyncio.create_task(self._run_background_task(self._watch_key), name="danube-raft-lock")
+            start_background_task(self._run_background_task(self._watch_key), name="danube-raft-lock")
         )
 
     async def aclose(self) -> None:
@@ -651,6 +652,7 @@ class AsyncLock(AsyncLease):
             # `_keep_alive` detects unreachable nodes, so errors are ignored here.
             with suppress(DanubeRaftError):
                 records, _, watch = await self._store.list_and_watch(self.key, keys_only=True)
+                watch._raise_on_socket_shortage()  # noqa: SLF001 -- internal to the client
                 async with watch:
                     if not any(map(self._is_own_record, records)) or await self._wait_for_key_loss(watch):
                         self._mark_lost("its key was deleted or modified")

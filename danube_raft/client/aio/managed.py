@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self
@@ -154,6 +154,23 @@ class AsyncManagedResource(ABC):
         failure = Rejected(f"the background task stopped because of a bug: {error!r}")
         failure.__cause__ = error
         return failure
+
+
+def start_background_task(coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+    """Start a task that does not keep its client alive after it has been cancelled."""
+    task = asyncio.create_task(coroutine, name=name)
+    task.add_done_callback(_drop_cancellation_traceback)
+    return task
+
+
+def _drop_cancellation_traceback(task: asyncio.Task[None]) -> None:
+    """The traceback refers to the object that owns the task, and only the garbage collector would free that cycle."""
+    if task.cancelled():
+        try:
+            task.result()
+        except asyncio.CancelledError as error:
+            error.__traceback__ = None
+            error.__context__ = None
 
 
 async def finish_callback(_store: AsyncStoreBase, result: object) -> None:

@@ -6,6 +6,9 @@ A connection watches no keys, so its watch only shows whether a node is serving 
 contents (`core/mirror_state.py`). A mirror never goes back in time, because each listing carries the newest revision
 that the client has seen. The only exception is a replaced cluster, for example after `danube-raft node recover`.
 
+A listing may succeed although every watch fails, for example if the process has no descriptors for another connection.
+The mirror is then SUSPENDED, and lists again after a backoff.
+
 A mirror pauses while too many calls of `on_change` are pending. If a call may be waiting for the mirror, neither could
 continue, so the mirror then reads on to the awaited revision.
 """
@@ -25,6 +28,7 @@ from danube_raft.client.aio.managed import (
     RETRY_BACKOFF_MIN_MS,
     TRANSIENT_ERRORS,
     AsyncManagedResource,
+    start_background_task,
 )
 from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.aio.subscriber import (
@@ -74,6 +78,8 @@ class AsyncConnection(AsyncManagedResource):
         """Whether a mirror has paused for `on_change`, and may not have caught up."""
         self._last_connected_at = -math.inf
         """When the watch was last seen connected."""
+        self._failed_watch_count = 0
+        """How many watches have failed since then."""
         self._revision_waiters: dict[asyncio.Future[None], int] = {}
         """The revision that each caller waits for. If the caller has left, as with a timeout of 0, its entry still
         applies to the next wait for events."""
@@ -110,7 +116,7 @@ class AsyncConnection(AsyncManagedResource):
 
     def _start_watch_task(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._watch_task = self._watch_task or self._loop.create_task(self._run(), name="danube-raft-mirror")
+        self._watch_task = self._watch_task or start_background_task(self._run(), name="danube-raft-mirror")
         self._notify_listeners(self.state)
 
     async def aclose(self) -> None:
@@ -143,7 +149,8 @@ class AsyncConnection(AsyncManagedResource):
 
     def _set_watch(self, watch: AsyncWatch | None) -> None:
         self._watch = watch
-        if watch is not None:
+        # A new watch gets time to connect, unless its predecessor had that time and did not connect.
+        if watch is not None and self._failed_watch_count <= 1:
             self._last_connected_at = now_ms()
 
     async def _apply_events(self, events: Sequence[Event], revision: int) -> None:
@@ -159,7 +166,11 @@ class AsyncConnection(AsyncManagedResource):
                         # Another node may already have a new permission. If none has it, the next listing fails.
                         with suppress(*TRANSIENT_ERRORS, PermissionDenied, Unauthenticated):
                             await self._consume_watch(watch)
-                self._set_watch(await self._reopen_watch())
+                    self._failed_watch_count += 1
+                    await self._back_off()
+                watch = await self._reopen_watch()
+                self._set_watch(watch)
+                self._wake_revision_waiters(watch.revision)
         except DanubeRaftError as error:
             self._stop(error)
         except Exception as error:  # noqa: BLE001 -- reported to the application
@@ -168,6 +179,21 @@ class AsyncConnection(AsyncManagedResource):
             # Shutting down an event loop cancels all its tasks.
             is_closed = self._store._pool.owner.closed  # noqa: SLF001 -- internal to the client
             self._stop(Rejected("the store is closed" if is_closed else "the background task was cancelled"))
+
+    async def _back_off(self) -> None:
+        """Wait before the next listing if several watches in a row have failed. A caller of `wait` shortens this."""
+        if self._failed_watch_count <= 1:
+            return
+        backoff_ms = min(RETRY_BACKOFF_MIN_MS * (self._failed_watch_count - 1) ** 2, MAX_RETRY_BACKOFF_MS)
+        # Mirrors that retry together could each take a part of the descriptors that one of them needs.
+        rng = self._store._pool.session.random  # noqa: SLF001 -- internal to the client
+        retry_at = now_ms() + backoff_ms * rng.uniform(0.5, 1.0)
+
+        while (remaining_ms := retry_at - now_ms()) > 0:
+            await asyncio.sleep(min(remaining_ms, RETRY_BACKOFF_MIN_MS) / 1_000)
+            self._notify_listeners(self.state)
+            if any(not waiter.done() for waiter in self._revision_waiters):
+                return
 
     async def _reopen_watch(self) -> AsyncWatch:
         """Open the next watch, retrying until a node is available."""
@@ -181,6 +207,7 @@ class AsyncConnection(AsyncManagedResource):
 
     async def _consume_watch(self, watch: AsyncWatch) -> None:
         """Process the events of the watch. Exits only by raising an error."""
+        watch._raise_on_socket_shortage()  # noqa: SLF001 -- internal to the client
         iterations = 0
         next_member_discovery_at = now_ms() + MEMBER_DISCOVERY_INTERVAL_MS
         while not watch.closed:
@@ -195,13 +222,11 @@ class AsyncConnection(AsyncManagedResource):
             self._poll_cancel_scope = None
 
             await self._apply_events(events, watch.revision)
-            for waiter, revision in list(self._revision_waiters.items()):
-                if revision <= watch.revision:
-                    del self._revision_waiters[waiter]
-                    resolve_future(waiter)
+            self._wake_revision_waiters(watch.revision)
 
             if watch.connected:
                 self._last_connected_at = now_ms()
+                self._failed_watch_count = 0
             self._notify_listeners(self.state)
 
             iterations += 1
@@ -211,6 +236,12 @@ class AsyncConnection(AsyncManagedResource):
                 next_member_discovery_at = now_ms() + MEMBER_DISCOVERY_INTERVAL_MS
                 await self._trigger_member_discovery()
         raise Rejected("the store is closed")
+
+    def _wake_revision_waiters(self, applied_revision: int) -> None:
+        for waiter, revision in list(self._revision_waiters.items()):
+            if revision <= applied_revision:
+                del self._revision_waiters[waiter]
+                resolve_future(waiter)
 
     async def _trigger_member_discovery(self) -> None:
         """Send an empty read, which triggers member discovery in an otherwise idle client."""

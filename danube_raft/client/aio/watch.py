@@ -16,6 +16,7 @@ from weakref import ReferenceType, finalize, ref
 
 from danube_raft.client.aio.channel import resolve_future, run_in_thread
 from danube_raft.client.aio.pool import AsyncPool
+from danube_raft.client.core.callback import call_soon
 from danube_raft.client.core.link import YIELD_TO_LOOP, Connect, ForkGuard, Steps, Wait, now_ms, yield_control
 from danube_raft.client.core.watch_connection import WatchConnection
 from danube_raft.client.record import Event
@@ -33,6 +34,7 @@ class AsyncWatch:
     Raises:
         Compacted: The next revision has been compacted. `details` is the compaction revision.
         ClusterIdMismatch: The endpoints now belong to a different cluster.
+        Overloaded: The process has no descriptors for the watch's first connection. The next read tries again.
     """
 
     def __init__(
@@ -121,6 +123,11 @@ class AsyncWatch:
 
     # ---------------------------------------------------------------- internals
 
+    def _raise_on_socket_shortage(self) -> None:
+        """Make a started watch raise Overloaded instead of waiting, for an owner that can list the keys instead."""
+        if self._connection is not None:
+            self._connection.raises_on_shortage = True
+
     async def _run_io_generator(
         self, make_io_generator: Callable[[WatchConnection], Steps[T]], result_if_closed: T
     ) -> T:
@@ -146,6 +153,7 @@ class AsyncWatch:
             self._pool.check_usable()
             self._connection = await self._open_connection(self._pool.connect, self._from_revision)
             self._connection.wake = partial(_end_wait, ref(self._runner))
+            self._connection.log_warning = partial(call_soon, self._connection.log_warning)
             finalize(self, _release_connection, self._pool.owner, self._connection).atexit = False
             # Another task may have closed the watch concurrently, and is now waiting for the lock.
             self._connection.closed = self._closed

@@ -24,6 +24,7 @@ Every loop over such keys therefore yields after ITEMS_PER_YIELD items.
 from __future__ import annotations
 
 import _thread
+import errno
 import itertools
 import math
 import os
@@ -218,9 +219,27 @@ def _configure_dealer(socket: _Socket, context: zmq.Context[Any], curve_key: Cur
         socket.curve_serverkey, socket.curve_publickey, socket.curve_secretkey = curve_key
 
 
-def _socket_limit_error(error: zmq.ZMQError | RuntimeError) -> Overloaded:
+def _socket_limit_error(error: zmq.ZMQError | OSError | RuntimeError) -> Overloaded:
     reason = getattr(error, "strerror", error)
     return Overloaded(f"cannot create a socket or thread for a connection: {reason} (see `ulimit -n` and `ulimit -u`)")
+
+
+def find_descriptor_shortage() -> Overloaded | None:
+    """Return an error if the process has no free descriptor, which ZeroMQ reports like a refused connection."""
+    try:
+        # One call opens and closes a descriptor, so an interrupt cannot leak it.
+        os.listdir(os.sep)  # noqa: PTH208 -- `Path` would run Python code in between
+    except OSError as error:
+        if is_descriptor_shortage(error):
+            return _socket_limit_error(error)
+        if error.errno is None:  # such as the TimeoutError of a signal handler
+            raise
+    return None
+
+
+def is_descriptor_shortage(error: OSError) -> bool:
+    """Whether the process or the system has reached its limit on open files."""
+    return error.errno in (errno.EMFILE, errno.ENFILE)
 
 
 def _find_ipc_url(endpoint: str) -> str | None:

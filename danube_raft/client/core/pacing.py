@@ -30,6 +30,8 @@ LAST_TURN_MS = 450
 """The time from a last turn to the deadline, which covers the connect timeouts of two endpoints."""
 TURN_POLL_INTERVAL_MS = 200
 """A waiter notices within this time that the turn of another has ended the outage."""
+SHORTAGE_LOG_INTERVAL_MS = 60_000
+"""A client logs a lack of descriptors at most this often, however many of its watches it affects."""
 
 
 class Outage(NamedTuple):
@@ -51,6 +53,14 @@ class Pacing:
         self.announced_slack_ms = 0
         """The slack, even if it has expired. While this is 0, callers can skip `slack_ms` and `grace_ms`."""
         self._slack_expires_at = 0.0
+        self._shortage_logged_at = -math.inf
+
+    def try_log_shortage(self, now: float) -> bool:
+        """Return whether the caller must log that it cannot open a socket."""
+        if now < self._shortage_logged_at + SHORTAGE_LOG_INTERVAL_MS:
+            return False
+        self._shortage_logged_at = now
+        return True
 
     def record_interval(self, interval_ms: int, now: float) -> None:
         """Record the heartbeat interval that a node has announced."""

@@ -5,12 +5,16 @@ wait are generators of `Steps`. `Watch` drives them from a thread and `AsyncWatc
 identically: if the connection is lost or the node stops responding, the watch resumes on the next endpoint, at the
 first revision that it has not received. It also moves if its node lags (`watch_check.py`).
 
+If the process cannot open a socket, the watch logs that and backs off. A watch that has never been served also raises
+Overloaded, so that the application can stop opening watches, and tries again when it is read again.
+
 Only one I/O thread or task may run the steps at a time. Any other may set `closed`, and must then wake the I/O thread
 or task, whose steps return no further events.
 """
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -19,14 +23,25 @@ import zmq
 
 from danube_raft.client.core.call import ATTEMPT_TIMEOUT_MS
 from danube_raft.client.core.endpoints import CONNECT_TIMEOUT_MS, Endpoints
-from danube_raft.client.core.link import ITEMS_PER_YIELD, YIELD_TO_LOOP, Connect, Link, Steps, Wait, now_ms
+from danube_raft.client.core.link import (
+    ITEMS_PER_YIELD,
+    YIELD_TO_LOOP,
+    Connect,
+    Link,
+    Steps,
+    Wait,
+    find_descriptor_shortage,
+    now_ms,
+)
 from danube_raft.client.core.watch_check import WatchCheck
 from danube_raft.client.core.watch_protocol import WatchProtocol
 from danube_raft.client.record import Event
-from danube_raft.errors import ClusterIdMismatch
+from danube_raft.errors import ClusterIdMismatch, Overloaded
 from danube_raft.wire import codec
 from danube_raft.wire.client import REPLY_REQUEST_ID, unpack_replies
 from danube_raft.wire.records import WireEvent
+
+log = logging.getLogger("danube_raft.client")
 
 CANCEL_LINGER_MS = 200
 """How long ZeroMQ tries to send the last message, which cancels the watch at its node."""
@@ -40,6 +55,12 @@ class WatchConnection:
         self.closed = False
         self.wake: Callable[[], None] = lambda: None
         """Set by the owner. Ends the current or next `Wait` early, from any thread."""
+        self.log_warning: Callable[[str], None] = log.warning
+        """An event loop replaces this, because logging handlers are the application's callbacks."""
+        self.raises_on_shortage = False
+        """Whether the watch raises Overloaded even if it has been served."""
+        self.lacks_socket = False
+        """Whether the last attempt to connect failed because of a limit of the process."""
         self._open_link = connect
         self._protocol = protocol
         self._endpoints = endpoints
@@ -214,7 +235,13 @@ class WatchConnection:
                 yield Wait(_cap_at_deadline(retry_at, deadline))
                 return
             addresses = self._endpoints.addresses
-            self._link = self._open_link(addresses[self._endpoint_index % len(addresses)])
+            try:
+                self._link = self._open_link(addresses[self._endpoint_index % len(addresses)])
+            except Overloaded as error:
+                self._on_socket_shortage(error)
+                if protocol.has_worked:
+                    return
+                raise
             self._endpoint_index = (self._endpoint_index + 1) % len(addresses)
             self._connect_deadline = now_ms() + self._connect_timeout_ms + pacing.grace_ms(now)
 
@@ -226,16 +253,30 @@ class WatchConnection:
         if self.closed:
             return
 
+        self.lacks_socket = False
         if link.is_connected:
             pacing.end_outage()
             self._connect_timeout_ms = CONNECT_TIMEOUT_MS
         elif not link.is_lost:
             self._connect_timeout_ms = min(2 * self._connect_timeout_ms, ATTEMPT_TIMEOUT_MS)
+        elif (shortage := find_descriptor_shortage()) is not None:
+            self._close_link()
+            self._on_socket_shortage(shortage)
+            return
 
         self._check.restart(link.endpoint, now_ms())
         is_subscribed = link.is_connected and link.send(protocol.subscribe(now_ms()))
         if not is_subscribed:
             yield from self._on_connect_failure(link)
+
+    def _on_socket_shortage(self, error: Overloaded) -> None:
+        now = now_ms()
+        self.lacks_socket = True
+        self._protocol.on_socket_shortage(now)
+        if self._endpoints.pacing.try_log_shortage(now):
+            self.log_warning(f"a watch, mirror or lock of danube-raft is waiting to connect: {error.message}")
+        if self.raises_on_shortage:
+            raise error
 
     def _on_connect_failure(self, link: Link) -> Steps[None]:
         auth_failure = ""

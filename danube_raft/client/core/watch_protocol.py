@@ -157,6 +157,8 @@ class WatchProtocol:
         self.connected = False
         self.has_node_replied = False
         """Whether the node has replied since the watch connected."""
+        self.has_worked = False
+        """Whether any node has ever served the watch."""
         self.retry_at = now
         self.codec = codec
         self.allows_lag = options.consistency == wire.STALE
@@ -173,7 +175,6 @@ class WatchProtocol:
         """The number of lost connections since a node of the watch's cluster last replied."""
         self._auth_failure_count = 0
         """The number of authentication failures since that reply."""
-        self._has_worked = False
         self._auth_grace_ends_at = now
 
         self._watch_id = 0
@@ -275,12 +276,21 @@ class WatchProtocol:
         self._disconnect_count += 1
 
         if auth_failure:
-            if self._has_worked and not self._auth_failure_count:
+            if self.has_worked and not self._auth_failure_count:
                 self._auth_grace_ends_at = now + AUTH_GRACE_PERIOD_MS
             self._auth_failure_count += 1
             if self._auth_failure_count >= MAX_AUTH_FAILURES * self._endpoint_count and now >= self._auth_grace_ends_at:
                 self.error = errors.Unauthenticated(auth_failure)
 
+        self._back_off(now)
+
+    def on_socket_shortage(self, now: float) -> None:
+        """Record that the process could not open a connection, which says nothing about a node. Retry at `retry_at`."""
+        self.has_node_replied = False
+        # Watches that retry together could each take a part of the descriptors that one of them needs.
+        self._back_off(now + self.random.uniform(0, self._backoff_ms / 2))
+
+    def _back_off(self, now: float) -> None:
         self.retry_at = now + self._backoff_ms
         self._backoff_ms = min(2 * self._backoff_ms, MAX_RESUME_BACKOFF_MS)
 
@@ -330,7 +340,7 @@ class WatchProtocol:
 
         self._disconnect_count = 0
         self._auth_failure_count = 0
-        self._has_worked = True
+        self.has_worked = True
         self.has_node_replied = self.connected
         self._reply_deadline = max(self._reply_deadline, max(self._next_progress_at, now) + PROGRESS_TIMEOUT_MS)
         self._backoff_ms = RESUME_BACKOFF_MIN_MS

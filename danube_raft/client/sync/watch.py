@@ -13,20 +13,32 @@ from __future__ import annotations
 
 import math
 import os
+import queue
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from operator import length_hint
 from typing import NamedTuple, Self
 
 import zmq
 
-from danube_raft.client.core.link import YIELD_TO_LOOP, Connect, Connector, Link, Steps, Wait, now_ms, poll_timeout_ms
+from danube_raft.client.core.link import (
+    YIELD_TO_LOOP,
+    Connect,
+    Connector,
+    Link,
+    Steps,
+    Wait,
+    is_descriptor_shortage,
+    now_ms,
+    poll_timeout_ms,
+)
 from danube_raft.client.core.watch_connection import WatchConnection
 from danube_raft.client.record import Event
 from danube_raft.client.runtime.claim import Claim, run_claimed
 from danube_raft.client.runtime.claim_lock import ClaimLock
-from danube_raft.client.runtime.poller import new_poller
+from danube_raft.client.runtime.poller import new_inbox, new_poller
 from danube_raft.client.runtime.shield import ThreadFinalizer, can_wait_for_thread, run_shielded
 from danube_raft.client.runtime.with_block import enter_block, guarded_exit
 from danube_raft.client.sync.pool import Pool
@@ -35,6 +47,8 @@ from danube_raft.errors import Rejected
 
 KEEP_ALIVE_CHECK_INTERVAL_MS = 100
 """While a slow consumer reads buffered events, the watch checks this often whether a keep-alive request is due."""
+MAX_WAIT_WITHOUT_PIPE_MS = 100
+"""A watch that has no descriptors for its wake pipe checks this often whether it is closed."""
 
 
 class Watch:
@@ -51,6 +65,7 @@ class Watch:
     Raises:
         Compacted: The next revision has been compacted. `details` is the compaction revision.
         ClusterIdMismatch: The endpoints now belong to a different cluster.
+        Overloaded: The process has no descriptors for the watch's first connection. The next read tries again.
     """
 
     def __init__(
@@ -153,10 +168,11 @@ class _EventBuffer:
 
 
 class _CachedPoller(NamedTuple):
-    """The poller of the last wait, which the next wait reuses if it has the same link and flags."""
+    """The poller of the last wait, which the next wait reuses if it has the same link, flags and pipe."""
 
     link: Link | None
     flags: int
+    wake_fd: int | None
     poller: zmq.Poller
 
 
@@ -228,8 +244,9 @@ class _WatchEventReceiver:
     def _receive(self, claim: Claim, timeout_ms: int | None, up_to: int | None) -> Iterator[Event] | None:
         try:
             self._lock.acquire(claim, math.inf)
-            if self._wake_pipe.read_end is None:
-                run_shielded(self._wake_pipe.open)
+            # If descriptors are scarce, the connection comes first.
+            if self._wake_pipe.read_end is None and not self._connection.lacks_socket:
+                run_shielded(self._try_open_wake_pipe)
             if self._connection.closed:
                 return None
 
@@ -245,6 +262,13 @@ class _WatchEventReceiver:
             self._lock.release(claim)
             if self._connection.closed:
                 self.close()
+
+    def _try_open_wake_pipe(self) -> None:
+        try:
+            self._wake_pipe.open()
+        except OSError as error:
+            if not is_descriptor_shortage(error):
+                raise
 
     def _refill_buffer(self, timeout_ms: int | None, up_to: int | None) -> None:
         connection = self._connection
@@ -284,21 +308,33 @@ class _WatchEventReceiver:
             steps.close()
 
     def _wait(self, wait_request: Wait) -> None:
+        timeout_ms = poll_timeout_ms(wait_request.deadline - now_ms())
+        wake_fd = self._wake_pipe.read_end
+        if wake_fd is None:
+            timeout_ms = min(timeout_ms, MAX_WAIT_WITHOUT_PIPE_MS)
+            if wait_request.link is None:
+                # Without sockets, a poller would return at once.
+                with suppress(queue.Empty):
+                    new_inbox(is_open_ended=True).get(timeout=timeout_ms / 1000)
+                return
+
         cached_poller = self._poller
         if (
             cached_poller is None
             or cached_poller.link is not wait_request.link
             or cached_poller.flags != wait_request.flags
+            or cached_poller.wake_fd != wake_fd
         ):
             poller = new_poller(is_open_ended=True)
-            poller.register(self._wake_pipe.read_end, zmq.POLLIN)
+            if wake_fd is not None:
+                poller.register(wake_fd, zmq.POLLIN)
             if wait_request.link is not None:
                 poller.register(wait_request.link.monitor, zmq.POLLIN)
                 poller.register(wait_request.link.socket, wait_request.flags)
-            cached_poller = _CachedPoller(wait_request.link, wait_request.flags, poller)
+            cached_poller = _CachedPoller(wait_request.link, wait_request.flags, wake_fd, poller)
             self._poller = cached_poller
 
-        for source, _ in cached_poller.poller.poll(poll_timeout_ms(wait_request.deadline - now_ms())):
+        for source, _ in cached_poller.poller.poll(timeout_ms):
             # The steps read `closed` before each wait, so the pipe need not stay readable.
             if isinstance(source, int):
                 os.read(source, 4_096)
