@@ -239,7 +239,11 @@ class AsyncPool:
 
         if pending_call.error is not None:
             get_callback_timer().annotate_error(pending_call.error, started_at)
-            raise pending_call.error
+            try:
+                raise pending_call.error.with_traceback(None)
+            finally:
+                # This frame and the earlier traceback refer to the error. That cycle would keep a dropped client open.
+                del pending_call, call
         return call
 
     async def run_pipeline(self, pipeline: Pipeline[AsyncPermits]) -> None:

@@ -58,6 +58,7 @@ from danube_raft.client.record import (
     VersionedValue,
     lease_id,
 )
+from danube_raft.client.runtime.claim import Claim
 from danube_raft.client.transaction import Outcome, Txn
 from danube_raft.client.value import JSON
 from danube_raft.errors import (
@@ -618,7 +619,7 @@ class AsyncMetadataStore(AsyncStoreBase):
         serial_permits = pool.serial_permits
         cluster_id = 0
 
-        def new_call(request: Request[Any], now: float, timeout_ms: int) -> Call:
+        def new_call(request: Request[Any], now: float, timeout_ms: int, claim: Claim | None) -> Call:
             if pool.owner.closed:
                 pool.check_usable()
             return Call(
@@ -630,7 +631,7 @@ class AsyncMetadataStore(AsyncStoreBase):
                 timeout_ms,
                 consistency,
                 cluster_id=cluster_id,
-                claim=bulk_pipeline.claim,
+                claim=claim,
             )
 
         bulk_pipeline = Pipeline(new_call, serial_permits, self._timeout_ms, stops_at_error)

@@ -150,7 +150,7 @@ PermitsT = TypeVar("PermitsT", bound=SerialPermits)
 
 
 class Pipeline(Generic[PermitsT]):
-    """The state of one bulk call. `new_call(request, now, timeout_ms)` creates the call for a request.
+    """The state of one bulk call. `new_call(request, now, timeout_ms, claim)` creates the call for a request.
 
     The I/O thread or task calls `advance` while `is_running`. In between it waits for a permit if
     `is_waiting_for_permit`, and for a call to complete if `must_wait_for_reply`. A task always ends with `cancel`. A
@@ -159,7 +159,7 @@ class Pipeline(Generic[PermitsT]):
 
     def __init__(
         self,
-        new_call: Callable[[Request[Any], float, int], Call],
+        new_call: Callable[[Request[Any], float, int, Claim | None], Call],
         permits: PermitsT,
         timeout_ms: int,
         stops_at_error: bool,
@@ -282,7 +282,7 @@ class Pipeline(Generic[PermitsT]):
         try:
             if remaining_ms < 1:
                 raise comparison.contention_error(self.timeout_ms)
-            pending_call = PendingCall(self._new_call(job.request, now, remaining_ms), self._on_call_done)
+            pending_call = PendingCall(self._new_call(job.request, now, remaining_ms, self.claim), self._on_call_done)
         except DanubeRaftError as error:
             permit_count = 1 if needs_deduplication_serial(job.request.op) else 0
             self.permits.release(permit_count)

@@ -14,6 +14,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from traceback import clear_frames
 from typing import Protocol
 
 from danube_raft.client.core.call import SERIAL_WINDOW_FULL_MESSAGE, Call
@@ -28,8 +29,9 @@ from danube_raft.client.runtime.poller import has_greenlets
 from danube_raft.client.runtime.shield import run_shielded, run_with_cleanup_on_error
 from danube_raft.client.sync.channel import Channel
 from danube_raft.client.sync.permits import ClaimSemaphore, WritePermits
+from danube_raft.client.sync.pool_finalizer import PoolFinalizer
 from danube_raft.client.sync.shared_channel import SharedChannel
-from danube_raft.errors import Overloaded
+from danube_raft.errors import DanubeRaftError, Overloaded
 from danube_raft.wire.client import needs_deduplication_serial
 from danube_raft.wire.codec import WireArray
 
@@ -86,6 +88,7 @@ class Pool:
         self._idle_channels: dict[Channel, None] = {}
         """The channels that are probably free, with the most recently used one last. Their locks decide."""
         self._shared_channel: SharedChannel | None = None
+        self._finalizer = PoolFinalizer()
         self._request_permits = ClaimSemaphore(MAX_CHANNELS)
         self._serial_waiters = WaitQueue()
 
@@ -116,7 +119,14 @@ class Pool:
 
     def new_connector(self) -> Connector:
         """Return a connector for one channel or watch."""
+        # Until now, the context may have had no sockets, and such a context is freed with the pool.
+        self._finalizer.register(self, self.owner, self.context)
         return Connector(self.context, self.keyring)
+
+    def _new_channel_connector(self) -> Connector:
+        connector = self.new_connector()
+        self._finalizer.connectors.append(connector)
+        return connector
 
     def run(
         self,
@@ -131,7 +141,12 @@ class Pool:
         """Send a request, and return its completed call. Raises the error of a failed request."""
         # Check first, because after a fork a claim may belong to a thread that does not exist in the child.
         self.owner.check_usable()
-        return run_claimed(self._run, endpoints, op, args, timeout_ms, consistency, single_attempt, cluster_id)
+        try:
+            return run_claimed(self._run, endpoints, op, args, timeout_ms, consistency, single_attempt, cluster_id)
+        except DanubeRaftError as error:
+            # The finished frames refer to the error. That cycle would keep a dropped client open.
+            clear_frames(error.__traceback__)
+            raise
 
     def _run(
         self,
@@ -228,7 +243,7 @@ class Pool:
             if channel.lock.try_acquire(claim):
                 self._idle_channels.pop(channel, None)
                 return channel
-        channel = Channel(self.new_connector())
+        channel = Channel(self._new_channel_connector())
         channel.lock.try_acquire(claim)
         self._channels.append(channel)
         return channel
@@ -250,7 +265,7 @@ class Pool:
         # The caller may have been interrupted, and the client closed since.
         with self.lifecycle_lock, suppress(OSError):
             if self._shared_channel is None and not self.owner.closed:
-                self._shared_channel = SharedChannel(self.new_connector())
+                self._shared_channel = SharedChannel(self._new_channel_connector())
         return self._shared_channel
 
     def register(self, handle: Closeable, uses_context: bool = False) -> None:
@@ -295,6 +310,8 @@ class Pool:
             run_shielded(self._close_zmq_context)
 
     def _close_zmq_context(self) -> None:
+        if not self._finalizer.try_cancel():
+            return
         # During interpreter shutdown, the holder of the lock may be a thread that never runs again.
         if not self.lifecycle_lock.acquire(blocking=not sys.is_finalizing()):
             return

@@ -44,6 +44,7 @@ from danube_raft.client.record import (
     VersionedValue,
     lease_id,
 )
+from danube_raft.client.runtime.claim import Claim
 from danube_raft.client.sync.channel import Items, run_in_thread, sleep_ms
 from danube_raft.client.sync.election import Election
 from danube_raft.client.sync.leadership import LeadershipHandle
@@ -608,7 +609,7 @@ class MetadataStore(StoreBase):
         serial_permits = pool.serial_permits
         cluster_id = 0
 
-        def new_call(request: Request[Any], now: float, timeout_ms: int) -> Call:
+        def new_call(request: Request[Any], now: float, timeout_ms: int, claim: Claim | None) -> Call:
             if pool.owner.closed:
                 pool.check_usable()
             return Call(
@@ -620,7 +621,7 @@ class MetadataStore(StoreBase):
                 timeout_ms,
                 consistency,
                 cluster_id=cluster_id,
-                claim=bulk_pipeline.claim,
+                claim=claim,
             )
 
         bulk_pipeline = Pipeline(new_call, serial_permits, self._timeout_ms, stops_at_error)

@@ -5,6 +5,7 @@ import gc
 import random
 import socket
 import warnings
+from contextlib import suppress
 
 import psutil
 import pytest
@@ -91,6 +92,16 @@ async def test_unreferenced_client_is_freed_without_cyclic_gc(node, resource_war
     gc.disable()
     try:
         del store
+        assert len(resource_warnings()) == 1
+    finally:
+        gc.enable()
+
+
+async def test_client_is_freed_without_cyclic_gc_after_an_error(danube_node, resource_warnings):
+    gc.disable()
+    try:
+        with suppress(errors.LeaseNotFound):
+            await AsyncMetadataStore(danube_node.endpoint).lease_revoke(12_345)
         assert len(resource_warnings()) == 1
     finally:
         gc.enable()
