@@ -42,7 +42,6 @@ from danube_raft.client.core.session import ClientSession
 from danube_raft.client.runtime.loop_fallback import BackgroundLoop, HiddenLoopCallbacks
 from danube_raft.client.runtime.poller import Inbox, new_inbox
 from danube_raft.client.runtime.shield import (
-    ThreadFinalizer,
     can_wait_for_thread,
     run_shielded,
     run_with_cleanup_on_error,
@@ -189,7 +188,7 @@ class BackgroundThread:
 
         self._async_store_ref = weakref.ref(async_store)
         pool.background_store = async_store
-        self._finalizer = ThreadFinalizer(async_store, self.close)
+        self._drop_ref: weakref.ref[AsyncMetadataStore] | None = weakref.ref(async_store, self._on_store_dropped)
 
     @staticmethod
     def get_or_start(store: StoreBase) -> BackgroundThread:
@@ -307,9 +306,14 @@ class BackgroundThread:
         if not is_called_by_callback:
             wait_for_exit(self._thread.is_alive)
 
+    def _on_store_dropped(self, _reference: object) -> None:
+        """Stop the thread without waiting, and without another thread, which could not start in an exit handler."""
+        if not self.owner.is_forked and not sys.is_finalizing():
+            self._signal_thread_to_stop()
+
     def _signal_thread_to_stop(self) -> None:
         self._stopped = True
-        self._finalizer.cancel()
+        self._drop_ref = None
         self._call_soon(self._stop_event.set)
 
     def _submit(self, job: _BackgroundJob[Any]) -> None:
@@ -326,12 +330,17 @@ class BackgroundThread:
         return True
 
     def _run_loop(self, loop: asyncio.AbstractEventLoop) -> None:
-        with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        runner = asyncio.Runner(loop_factory=lambda: loop)
+        try:
             main_task = runner.get_loop().create_task(self._run_until_stopped())
             while not main_task.done():
                 # A listener that calls sys.exit must not stop the renewal of other locks.
                 with suppress(SystemExit):
                     loop.run_until_complete(main_task)
+        finally:
+            # asyncio starts a thread to stop its executor, which Python 3.12 rejects once the main thread has exited.
+            with suppress(RuntimeError):
+                runner.close()
         for job in list(self._pending_jobs):
             job.reject()
 

@@ -177,6 +177,11 @@ PROGRAMS = {
     "last_statement": "MetadataStore(endpoint).get('/a')",
     "exit_handler": "atexit.register(lambda: MetadataStore(endpoint).get('/a'))",
     "late_exit_handler": "late_handlers.append(lambda: MetadataStore(endpoint).get('/a'))",
+    "background_thread": """
+stores = [MetadataStore(endpoint)]
+stores[0].mirror('/a').open().close()
+atexit.register(stores.clear)
+""",
     "fork": """
 store = MetadataStore(endpoint)
 store.get('/a')
