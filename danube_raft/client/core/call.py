@@ -22,6 +22,8 @@ protocol: `Multiplexer`, `Channel` of the synchronous client, and the simulator'
 
 - If a connection is refused or lost, the request fails over to the next endpoint immediately. Retries continue until
   the deadline.
+- An attempt that times out is retried only if `retry_policy.py` allows it. Otherwise it stays IN_FLIGHT, possibly until
+  the deadline.
 - Each attempt has its own request ID, which identifies late replies. A late success completes the call. A late
   rejection settles only its own attempt.
 - A slow first attempt is hedged (`hedging.py`). At `hedge_at`, the caller calls `start_hedge`, and `on_hedge_sent` if

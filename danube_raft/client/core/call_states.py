@@ -6,7 +6,7 @@ A `Call` (`call.py`) has the state of its current attempt. In a multiplexer, it 
     PendingCall       Call
     NEW               BETWEEN_ATTEMPTS
     ATTEMPT_QUEUED    ENCODED
-    WAITING           IN_FLIGHT, or BETWEEN_ATTEMPTS during a backoff
+    WAITING           IN_FLIGHT, or BETWEEN_ATTEMPTS during a backoff or while no endpoint may be tried
     HEDGE_QUEUED      IN_FLIGHT, or BETWEEN_ATTEMPTS if the attempt has failed since
     PARKED, DONE      any
 

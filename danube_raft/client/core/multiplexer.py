@@ -152,7 +152,10 @@ class Multiplexer:
         return is_backlog(len(self.pending_calls), self._write_order.total_bytes)
 
     def cancel(self, pending: PendingCall) -> None:
-        """Forget a call, unless it is NEW or DONE. A queued request is not sent, and a late reply is dropped."""
+        """Forget a call, unless it is NEW or DONE.
+
+        Its queued attempt or hedge is not sent, but its queued canaries are. Late replies are dropped.
+        """
         if self.pending_calls.pop(pending.call_id, None) is None:
             return
         self._prompt_calls.pop(pending.call_id, None)
