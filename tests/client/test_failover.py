@@ -83,10 +83,10 @@ def test_waiting_for_dead_cluster_does_not_busy_loop(open_store, monkeypatch):
     call_count = 0
     original_next_attempt = call.Call.next_attempt
 
-    def counting_next_attempt(self, now):
+    def counting_next_attempt(*arguments):
         nonlocal call_count
         call_count += 1
-        return original_next_attempt(self, now)
+        return original_next_attempt(*arguments)
 
     monkeypatch.setattr(call.Call, "next_attempt", counting_next_attempt)
     with open_store("127.0.0.1:1", timeout_ms=500) as store, pytest.raises(errors.NoConnection):

@@ -31,6 +31,7 @@ PYTHON_TESTS = (
 TEST_REWRITES = {
     r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n",
     r"(service_ms, on_readable\):\s+)self.endpoint = ": r"\1self.name = self.endpoint = ",  # a model of `Link`
+    r"_next_attempt\(self, now\)": "_next_attempt(*arguments)",  # a wrapper of a method of `Call`
 }
 """Patterns and replacements for the release's tests, which forbid new public names, and may use internal modules."""
 EXCEPTIONS = {
