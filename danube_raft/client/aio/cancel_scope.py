@@ -5,9 +5,9 @@ if a child of a `TaskGroup` fails while the parent waits at the end of the group
 forever. The timeout then takes its own `CancelledError` for that of another party, and lets it end the task. Up to
 Python 3.11.2, it does so even if the request is older than its block.
 
-A request that was made during the block is either stale, or real with its cleanup still running. The count cannot tell
-which, so the scope labels its own request, and looks for any other among the exceptions that the task is handling. In
-doubt, `CancelledError` propagates.
+Afterwards, nothing distinguishes a stale request from a real one whose cleanup is still running. On those versions, the
+scope therefore observes the calls of the task's `cancel` during its block. It ignores only the requests that are older
+than the block, and those that it has seen an exiting `TaskGroup` make.
 
 The client's own tasks run no code of the application, and can use `asyncio.timeout`.
 """
@@ -15,21 +15,12 @@ The client's own tasks run no code of the application, and can use `asyncio.time
 from __future__ import annotations
 
 import asyncio
-import gc
 import sys
-from collections.abc import Iterator
+from contextlib import suppress
+from types import FrameType
 from typing import Any, Self
 
 HAS_STALE_REQUESTS = sys.version_info < (3, 13)
-_AWAIT_ATTRIBUTES = ("cr_await", "ag_await", "gi_yieldfrom")
-"""What a suspended coroutine, async generator or generator is waiting for."""
-
-
-class _Label(str):
-    """The message of a scope's `CancelledError`."""
-
-    is_withdrawn = False
-    """Whether the scope has exited, so that no block waits for this cancellation any longer."""
 
 
 class CancelScope:
@@ -42,59 +33,99 @@ class CancelScope:
         self._task = task
         self._timeout_s = timeout_s
         self._handle: asyncio.Handle | None = None
-        """The scheduled step: the timeout, and later the cancellation."""
-        self._count_at_entry = task.cancelling()
-        self._count_at_cancel: int | None = None
-        """The number of the task's requests when `cancel` was called."""
-        self._label: _Label | None = None
-        """Set once the task has been cancelled."""
-        self._interrupted_errors: list[BaseException] = []
-        """The exceptions whose handlers that cancellation has interrupted, if a request may be stale."""
+        """The scheduled cancellation."""
+        self._has_cancelled = False
+        self._observer: _CancelObserver | None = None
+        self._ignored_count = task.cancelling()
+        """The number of the task's requests that are older than the block, or stale."""
 
     def __enter__(self) -> Self:
+        if HAS_STALE_REQUESTS:
+            self._observer = _CancelObserver.attach(self._task, self)
         if self._timeout_s is not None:
-            self._handle = self._task.get_loop().call_later(self._timeout_s, self.cancel)
+            self._handle = self._task.get_loop().call_later(self._timeout_s, self._cancel_task)
         return self
 
     def cancel(self) -> None:
         """Cancel the block, which must not have exited. Further calls do nothing."""
-        if self._count_at_cancel is not None:
+        if self._has_cancelled:
             return
         if self._handle is not None:
             self._handle.cancel()
-
-        # Two requests that are pending at once become one exception. By the next event-loop iteration, the requests
-        # that are counted here have been raised, and any later request shows in the count.
-        self._count_at_cancel = self._task.cancelling()
+        # The caller may be the task itself, which could leave the block before it receives the cancellation.
         self._handle = self._task.get_loop().call_soon(self._cancel_task)
 
     def _cancel_task(self) -> None:
-        self._label = _Label("danube-raft has cancelled this block")
-        self._task.cancel(self._label)
-        if HAS_STALE_REQUESTS and self._count_at_cancel != self._count_at_entry:
-            self._interrupted_errors = list(_find_handled_errors(self._task))
+        self._has_cancelled = True
+        self._task.cancel()
+
+    def record_request(self, *, is_stale: bool) -> None:
+        """Call this before the task counts another request."""
+        # The application may have withdrawn a stale request with `uncancel`.
+        self._ignored_count = min(self._ignored_count, self._task.cancelling())
+        if is_stale:
+            self._ignored_count += 1
 
     def __exit__(self, _exc_type: object, error: BaseException | None, _traceback: object) -> None:
         if self._handle is not None:
             self._handle.cancel()
-        if self._label is None:
+        if self._observer is not None:
+            self._observer.detach(self)
+            self._observer = None
+        if not self._has_cancelled:
             return
 
-        self._label.is_withdrawn = True
-        remaining_count = self._task.uncancel()
-        if error is not None and self._is_only_cause(error, remaining_count):
+        has_other_request = self._task.uncancel() > self._ignored_count
+        if error is not None and _is_cancellation(error) and not has_other_request:
             raise TimeoutError from error
 
-    def _is_only_cause(self, error: BaseException, remaining_count: int) -> bool:
-        """Whether this exception is a cancellation for which no other party waits."""
-        assert self._count_at_cancel is not None
-        if not _is_cancellation(error):
-            return False
-        if remaining_count <= self._count_at_entry:
-            return True
-        if not HAS_STALE_REQUESTS or remaining_count > self._count_at_cancel:
-            return False
-        return not any(map(_has_open_cancellation, [error, *self._interrupted_errors]))
+
+class _CancelObserver:
+    """Stands in for the method `cancel` of one task while that task is in a scope, and passes every call on."""
+
+    def __init__(self, task: asyncio.Task[Any]) -> None:
+        self._task = task
+        self._scopes: list[CancelScope] = []
+
+    @classmethod
+    def attach(cls, task: asyncio.Task[Any], scope: CancelScope) -> _CancelObserver | None:
+        """Report the task's requests to `scope`. Returns None if the task cannot be observed."""
+        method: object = task.cancel
+        if isinstance(method, cls):
+            observer = method
+        elif getattr(method, "__self__", None) is task:
+            observer = cls(task)
+            try:
+                task.cancel = observer
+            except AttributeError:  # a class of tasks with `__slots__`
+                return None
+        else:  # another library stands in for the method
+            return None
+        observer._scopes.append(scope)
+        return observer
+
+    def detach(self, scope: CancelScope) -> None:
+        self._scopes.remove(scope)
+        if not self._scopes and self._task.cancel is self:
+            del self._task.cancel
+
+    def __call__(self, *arguments: Any, **keywords: Any) -> bool:
+        is_stale = False
+        with suppress(ValueError):  # the caller is no Python code
+            is_stale = _is_exiting_task_group(sys._getframe(1), self._task)  # noqa: SLF001 -- it is documented
+        for scope in self._scopes:
+            scope.record_request(is_stale=is_stale)
+        return type(self._task).cancel(self._task, *arguments, **keywords)
+
+
+def _is_exiting_task_group(caller: FrameType, task: asyncio.Task[Any]) -> bool:
+    """Whether a group of this task reports a failed child, after the point at which it would withdraw the request."""
+    if caller.f_code.co_qualname != "TaskGroup._on_task_done":
+        return False
+    group = caller.f_locals.get("self")
+    # A cancellation also passes on to the task that the group's own task is awaiting.
+    is_own_group = isinstance(group, asyncio.TaskGroup) and getattr(group, "_parent_task", None) is task
+    return is_own_group and bool(getattr(group, "_exiting", False))
 
 
 def _is_cancellation(error: BaseException) -> bool:
@@ -102,39 +133,3 @@ def _is_cancellation(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(map(_is_cancellation, error.exceptions))
     return isinstance(error, asyncio.CancelledError)
-
-
-def _has_open_cancellation(error: BaseException) -> bool:
-    """Whether an exception is or contains a cancellation, other than that of a scope that has exited."""
-    if isinstance(error, BaseExceptionGroup):
-        return any(map(_has_open_cancellation, error.exceptions))
-    is_withdrawn = any(isinstance(message, _Label) and message.is_withdrawn for message in error.args)
-    return isinstance(error, asyncio.CancelledError) and not is_withdrawn
-
-
-def _find_handled_errors(task: asyncio.Task[Any]) -> Iterator[BaseException]:
-    """Yield the exceptions that a suspended task holds, in its own coroutines and in the tasks that it awaits.
-
-    Only the garbage collector can list them. `__context__` does not, because each outer handler overwrites it.
-    """
-    awaitables: list[Any] = [task]
-    while awaitables:
-        awaitable = awaitables.pop()
-        attribute = _get_await_attribute(awaitable)
-        if isinstance(awaitable, asyncio.Task):
-            awaitables.append(awaitable.get_coro())
-        elif isinstance(awaitable, asyncio.Future):
-            awaitables += getattr(awaitable, "_children", ())  # the tasks of `gather`
-        elif attribute is not None:
-            # `isinstance` would evaluate any lazy proxy among the local variables.
-            yield from (value for value in gc.get_referents(awaitable) if issubclass(type(value), BaseException))
-            awaitables.append(getattr(awaitable, attribute))
-        else:
-            # `await` and `async for` wrap a future or a generator in an iterator.
-            for value in gc.get_referents(awaitable):
-                if issubclass(type(value), asyncio.Future) or _get_await_attribute(value) is not None:
-                    awaitables.append(value)
-
-
-def _get_await_attribute(value: object) -> str | None:
-    return next((name for name in _AWAIT_ATTRIBUTES if hasattr(type(value), name)), None)

@@ -152,7 +152,15 @@ async def clean_up_after_handler():
     raise saved_error
 
 
+async def clean_up_with_flag():
+    with suppress(asyncio.CancelledError):
+        await wait_forever()
+    await run_ready_tasks()
+    raise asyncio.CancelledError
+
+
 CLEANUPS = {
+    "flag": clean_up_with_flag,
     "coroutine": clean_up_slowly,
     "generator": clean_up_in_generator,
     "saved exception": clean_up_after_handler,
@@ -180,6 +188,27 @@ async def test_cleanup_is_found_below_a_handler_of_another_error(cleanup, is_can
         scopes[0].cancel()
         with pytest.raises(asyncio.CancelledError if is_cancelled_outside else TimeoutError):
             await task
+
+
+async def test_outside_cancellation_propagates_after_application_has_uncancelled():
+    async def body():
+        while asyncio.current_task().cancelling():
+            asyncio.current_task().uncancel()
+        await clean_up_slowly()
+
+    scopes = []
+    task = await start_block(body, scopes)
+    task.cancel()
+    scopes[0].cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+
+
+async def test_task_is_unchanged_after_its_scopes():
+    task = asyncio.current_task()
+    with CancelScope(), CancelScope():
+        pass
+    assert task.cancel.__self__ is task
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)], ids=["outer first", "inner first"])
