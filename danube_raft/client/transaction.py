@@ -150,7 +150,7 @@ class _Conditions(tuple[Condition, ...]):
         return len(self) > 0
 
     def __add__(self, other: tuple[Any, ...]) -> tuple[Any, ...]:
-        if isinstance(other, _Conditions):
+        if isinstance(other, tuple) and all(isinstance(item, Condition) for item in other):
             return _Conditions((*self, *other))
         return tuple(self) + other
 
