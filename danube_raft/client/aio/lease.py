@@ -6,7 +6,7 @@
 
 Nodes count the TTL from when they receive a renewal, and the client counts from before it sends the renewal, so the
 client always detects the expiry first. A paused process detects nothing. In that case the lock's fencing token protects
-the data, because a transaction conditioned on `fence` has no effect after the lock is lost.
+the data, because a transaction conditioned on `fence` has no effect once another client can hold the lock.
 
 TTLs do not advance while the cluster cannot commit. If a renewal is still missing when the next one starts, the client
 therefore also *confirms* the lease with a read. A remaining time R, requested at time s, postpones LOST as a renewal at
@@ -486,7 +486,7 @@ class AsyncLock(AsyncLease):
 
     If the lock is lost, the block is cancelled and raises `LeaseNotFound`. No other client can acquire the lock for
     another third of the TTL, unless its key was deleted or its lease revoked. A transaction conditioned on `fence` has
-    no effect after the lock is lost.
+    no effect once another client can hold the lock.
 
     The lock is not reentrant: a second lock with the same name waits behind the first, even in the same task.
     """

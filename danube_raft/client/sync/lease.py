@@ -100,7 +100,7 @@ class Lock(Lease):
 
     If the lock is lost, `check` raises `LeaseNotFound`, as does leaving the block. No other client can acquire the lock
     for another third of the TTL, unless its key was deleted or its lease revoked. A transaction conditioned on `fence`
-    has no effect after the lock is lost.
+    has no effect once another client can hold the lock.
 
     The lock is not reentrant: a second lock with the same name waits behind the first, even in the same thread.
     """
