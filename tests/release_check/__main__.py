@@ -8,15 +8,15 @@ parts:
   comparison    the following parts, each with the nodes and clients of either version:
     faults        failed requests, lost leases, latency, recovery time, late events and new connections of each client
     fleets        the like, for 50 clients with authentication in a leader kill and a rolling restart
+    spike         successful puts, lost leases and recovery time, when Go clients offer four times the best rate
+    heavy-user    a light user's failed requests, lost leases and slowest request, beside one heavy user
     steady        each client's median latency, and the nodes' CPU time and memory under a steady load
     costs         Python calls, messages and wake-ups per put, get, event and idle client
     commands      the CPU time of commands, and whether a service that a job has started survives a signal
 
 A part can also be one case: a fault of `scripts/bench sick-node`, whose --help describes them, a burst or a fleet.
 
-A round is bad if the checkout's figure exceeds the release's worst by more than a tolerance. A figure is worse after
-five bad rounds, unless it has passed before. Most figures pass with one good round. A figure that is always 0 in the
-release needs two, and more than twice as many good rounds as bad ones. A missing event fails at once.
+A case is repeated until its figures have a verdict, by the rules in tests/release_check/verdict.py.
 
 The table goes to standard output, with the median figures as "release → checkout", and the failed rows last. The
 progress goes to standard error. The exit code is 1 if a row is worse or a part failed, and 2 after a usage error.
@@ -40,7 +40,7 @@ from pathlib import Path
 from tests.benchmarks.build import ROOT, BuildError
 from tests.benchmarks.sick_node.batch import RUN_ERRORS
 from tests.benchmarks.sick_node.report import format_markdown
-from tests.release_check import faults, fleets
+from tests.release_check import faults, fleets, heavy_clients
 from tests.release_check.commands import measure_commands
 from tests.release_check.costs import measure_costs
 from tests.release_check.steady_load import measure_steady_load
@@ -50,7 +50,7 @@ from tests.support.compatibility.release import CHECKOUT, RELEASES, Release, Rel
 NIGHTLY_JOBS = ("mutants", "sample", "short-soak", "last-release")
 ALTERNATING = {"steady": measure_steady_load, "costs": measure_costs, "commands": measure_commands}
 """These need the machine to themselves, so the versions take turns."""
-COMPARISONS = (*faults.CASES, *fleets.CASES, *ALTERNATING)
+COMPARISONS = (*faults.CASES, *fleets.CASES, *heavy_clients.CASES, *ALTERNATING)
 GROUPS = {"comparison": COMPARISONS, "faults": tuple(faults.CASES), "fleets": tuple(fleets.CASES)}
 
 
@@ -80,8 +80,8 @@ def main(arguments: Sequence[str]) -> int:
         parser.error(f"unknown part {min(unknown)}; --help lists the parts")
     if options.seed < 1:
         parser.error("--seed must be at least 1")
-    if names.keys() & faults.CASES and (os.geteuid() or not shutil.which("ip")):
-        parser.error("the faults require root and the ip command")
+    if names.keys() & {*faults.CASES, heavy_clients.SPIKE} and (os.geteuid() or not shutil.which("ip")):
+        parser.error("the faults and the spike require root and the ip command")
     started_at = time.monotonic()
     with tempfile.TemporaryDirectory() as directory, redirect_stdout(sys.stderr):
         try:
@@ -104,6 +104,8 @@ def _measure(release: Release, plan: Plan) -> Iterator[Round]:
     for name in plan:
         if name in fleets.CASES:
             yield fleets.measure_fleet(release, name)
+        elif name in heavy_clients.CASES:
+            yield heavy_clients.measure_heavy_clients(release, name, needs_release=plan[name].needs_release)
         elif name in ALTERNATING:
             yield Round(name, *_measure_in_turns(name, (release, CHECKOUT)))
 

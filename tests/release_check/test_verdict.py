@@ -10,6 +10,7 @@ from tests.benchmarks.results import Run
 from tests.benchmarks.sick_node.client_log import parse_log
 from tests.benchmarks.sick_node.figures import compute_figures
 from tests.release_check import __main__ as release_check
+from tests.release_check import heavy_clients
 from tests.release_check.faults import build_round
 from tests.release_check.verdict import ROUNDS, Figure, Round, Task, Tolerance, compare
 from tests.support.compatibility.release import CHECKOUT
@@ -190,6 +191,18 @@ def test_exit_code_and_table_carry_verdict(calls, exit_code, row, use_costs, cap
     use_costs(100, calls)
     assert release_check.main(["costs"]) == exit_code
     assert row in re.sub(" +", " ", capsys.readouterr().out)
+
+
+@pytest.mark.parametrize(("lost_lease_count", "exit_code"), [(0, 0), (1, 1)])
+def test_collapse_of_the_release_excuses_no_lost_lease(lost_lease_count, exit_code, use_costs, monkeypatch):
+    counts = iter([7, lost_lease_count])
+
+    def measure(version):
+        return [Figure("heavy-user", "light", heavy_clients.LOST_LEASES, next(counts), Tolerance())]
+
+    use_costs(1, 1)
+    monkeypatch.setitem(heavy_clients.CASES, "heavy-user", measure)
+    assert release_check.main(["heavy-user"]) == exit_code
 
 
 @pytest.mark.parametrize("job_exit_code", [0, 1])

@@ -6,7 +6,7 @@ either five bad rounds, which makes it worse, or enough good ones.
 
 - Most figures pass with one good round. This is the strictest outcome of a rank test: if both versions are the same,
   the chance of a false alarm is at most 1 in 252, which is the number of ways to choose five of ten values. The price
-  is that a loss smaller than a figure's spread goes unnoticed.
+  is that a loss smaller than a figure's spread goes unnoticed, so `costs.py` counts work instead of timing it.
 - A figure that has always been 0 in the release counts mishaps, such as lost leases. A regression may cause those only
   in some rounds, so one good round proves little. The figure needs two, and more than twice as many as it has bad ones.
   That catches a mishap of 60 % of the rounds three times in four. A false alarm has a chance of under 1 in 100.
