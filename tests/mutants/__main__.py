@@ -27,6 +27,7 @@ from tests.mutants.trial import (
     run_trial,
 )
 
+STALE_HINT = "\nEdit these mutants in tests/mutants/bugs/, then run `scripts/mutants NAME` for each."
 POLL_INTERVAL_S = 0.5
 DEFAULT_JOBS = 3
 """One more than two cores, because a test often waits for its timeout before it fails."""
@@ -39,7 +40,7 @@ def main(arguments=None):
     signal.signal(signal.SIGTERM, _raise_interrupt)
     try:
         mutants = _select_mutants(parsed_args.names)
-        _raise_problems(find_stale(mutants) + find_missing_catchers(mutants, children))
+        _raise_problems(find_stale(mutants) + find_missing_catchers(mutants, children), STALE_HINT)
         if parsed_args.check:
             _print_line(f"{len(mutants)} mutants: none is stale")
             return 0
@@ -154,9 +155,9 @@ def _run_trials(trial_functions, jobs, scratch_dir, children):
     return verdicts
 
 
-def _raise_problems(problems):
+def _raise_problems(problems, hint=""):
     if problems:
-        raise BadMutant("\nerror: ".join(problems))
+        raise BadMutant("\nerror: ".join(problems) + hint)
 
 
 @contextmanager

@@ -9,8 +9,12 @@ fault, and specifies the text replacements:
     caught_by = "tests/raft/test_log.py::test_terms"   # the test or seed ("seed 17") that caught it; tried first
     [[old-terms-committed.change]]           # one or more
     file = "danube_raft/raft/leader.py"
-    old = '''text that occurs exactly once'''
+    scope = "Class.method"                   # the function that contains the old text
+    old = '''text that occurs exactly once in the scope'''
     new = '''replacement text'''
+
+Outside a function, `scope` names the constant, table or class. Omit it for an import, and for a file that is not
+Python, where the text must occur once in the whole file. Each change quotes the unchanged source.
 
 The tables of a file are sorted by name, so that concurrent additions rarely conflict.
 
@@ -27,8 +31,11 @@ import tempfile
 import tomllib
 from collections import Counter
 from contextlib import contextmanager
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
+
+from tests.mutants.scopes import TOP_LEVEL, Span, find_innermost_scopes, find_occurrences, parse_scopes
 
 ROOT = Path(__file__).parent.parent.parent
 BUGS_DIR = Path(__file__).parent / "bugs"
@@ -43,11 +50,12 @@ class BadMutant(Exception):
 
 
 class Change(NamedTuple):
-    """Replaces `old`, which occurs once in `file`, with `new`. `file` is relative to the root of the tree."""
+    """Replaces `old`, which occurs once in `scope` of `file`, with `new`. `file` is relative to the root."""
 
     file: str
     old: str
     new: str
+    scope: str = TOP_LEVEL
 
 
 class Mutant(NamedTuple):
@@ -116,6 +124,10 @@ def _validation_error(mutant):
         return "`fault` is not a sentence"
     if not mutant.changes:
         return "it changes nothing"
+    if not all(isinstance(field, str) for change in mutant.changes for field in change):
+        return "`file`, `scope`, `old` and `new` must be strings"
+    if any(change.scope and not change.file.endswith(".py") for change in mutant.changes):
+        return "only a Python file has scopes; remove `scope`"
     if foreign_files := [change.file for change in mutant.changes if not change.file.startswith(MUTABLE_PATHS)]:
         return f"{foreign_files[0]} is not part of the product"
     unchanged_files = [change.file for change in mutant.changes if change.old == change.new]
@@ -125,18 +137,56 @@ def _validation_error(mutant):
 def mutated_sources(mutant, root):
     """The new text of each file that the mutant changes. Raises BadMutant unless every change matches exactly once."""
     texts = {}
-    for change in mutant.changes:
+    for file in dict.fromkeys(change.file for change in mutant.changes):
+        changes = [change for change in mutant.changes if change.file == file]
         try:
-            text = texts[change.file] if change.file in texts else (root / change.file).read_text()
+            texts[file] = _apply_changes(changes, (root / file).read_text())
         except OSError as error:
-            raise BadMutant(f"{mutant.name}: {error}") from error
-        occurrences = text.count(change.old)
-        if occurrences != 1:
-            raise BadMutant(
-                f"{mutant.name}: its old text occurs {occurrences} times in {change.file}, not once:\n{change.old}"
-            )
-        texts[change.file] = text.replace(change.old, change.new)
+            raise BadMutant(f"{mutant.name}: cannot read {file}: {error.strerror}. Update `file`.") from error
+        except SyntaxError as error:
+            raise BadMutant(f"{mutant.name}: cannot parse {file}, line {error.lineno}: {error.msg}") from error
+        except BadMutant as error:
+            raise BadMutant(f"{mutant.name}: {file}: {error}") from error
     return texts
+
+
+def _apply_changes(changes, text):
+    replacements = sorted((_locate_change(change, text), change.new) for change in changes)
+    if any(first.end > second.start for (first, _), (second, _) in pairwise(replacements)):
+        raise BadMutant("two changes overlap. Merge them into one.")
+    for span, new in reversed(replacements):
+        text = text[: span.start] + new + text[span.end :]
+    return text
+
+
+def _locate_change(change, text):
+    """The span of the old text. Raises BadMutant with the cause and the remedy."""
+    is_python = change.file.endswith(".py")
+    scopes = parse_scopes(text) if is_python else {TOP_LEVEL: [Span(0, len(text))]}
+    occurrences = find_occurrences(change.old, text, scopes.get(change.scope, ()))
+    if len(occurrences) == 1:
+        return occurrences[0]
+
+    place = (change.scope or "the top level") if is_python else "the file"
+    if occurrences:
+        cause = f"the old text occurs {len(occurrences)} times in {place}"
+        remedy = "Extend `old` and `new` with adjacent text, until `old` occurs once"
+    else:
+        cause = f"the old text is not in {place}" if change.scope in scopes else f"{place} is not defined"
+        remedy = _suggest_remedy_for_missing_text(change, text)
+    raise BadMutant(f"{cause}. {remedy}. The old text is:\n{change.old}")
+
+
+def _suggest_remedy_for_missing_text(change, text):
+    if change.old not in text:
+        return (
+            "If the code was rewritten, update `old` and `new` to cause the same fault. If it was renamed or moved, "
+            "update `scope` and `file`. Delete the mutant only if its fault has become impossible"
+        )
+    if names := find_innermost_scopes(change.old, text):
+        edits = [f'set scope = "{name}"' if name else "remove `scope`" for name in names]
+        return f"The text occurs elsewhere in the file. If that is the same code, {' or '.join(edits)}"
+    return "The text extends beyond one scope. Shorten it, or write one change for each scope"
 
 
 def find_stale(mutants):

@@ -79,12 +79,12 @@ def run_command(checkout, *arguments):
 
 def majority_mutant(new):
     """A mutant that replaces the expression of the majority with `new`."""
-    return Mutant("planted", "Planted by a test.", (Change(QUORUM_FILE, MAJORITY, new),), ())
+    return Mutant("planted", "Planted by a test.", (Change(QUORUM_FILE, MAJORITY, new, "majority"),), ())
 
 
 def write_mutant(checkout, name, new, old=MAJORITY, area="quorum", **fields):
     lines = [f"[{name}]", "fault = 'Planted by a test.'", *(f"{field} = {value!r}" for field, value in fields.items())]
-    lines += [f"[[{name}.change]]", f"file = {QUORUM_FILE!r}", f"old = {old!r}", f"new = {new!r}"]
+    lines += [f"[[{name}.change]]", f"file = {QUORUM_FILE!r}", "scope = 'majority'", f"old = {old!r}", f"new = {new!r}"]
     with (checkout / f"tests/mutants/bugs/{area}.toml").open("a") as file:
         print(*lines, sep="\n", file=file)
 
@@ -113,6 +113,8 @@ def test_mutants_are_distinct_sorted_and_name_their_catchers():
         ("fault = 'F.'\n[[change]]\nfile = 'cli/f'\nold = 'a'", "new"),
         ("fault = 'F.'\nlevel = 1\n[[change]]\nfile = 'cli/f'\nold = 'a'\nnew = 'b'", "level"),
         ("fault = 'F.'\n[[change]]\nfile = 'tests/f'\nold = 'a'\nnew = 'b'", "not part of the product"),
+        ("fault = 'F.'\n[[change]]\nfile = 'cli/f.js'\nscope = 'f'\nold = 'a'\nnew = 'b'", "remove `scope`"),
+        ("fault = 'F.'\n[[change]]\nfile = 'cli/f.py'\nscope = ['f']\nold = 'a'\nnew = 'b'", "must be strings"),
         ("fault = ", "Invalid value"),
     ],
 )
@@ -125,8 +127,8 @@ def test_invalid_mutant_file_is_rejected(tmp_path, text, message):
 
 @pytest.mark.parametrize("old", ["no such text", "count"])
 def test_mutation_is_rejected_unless_its_text_matches_exactly_once(checkout, old):
-    with pytest.raises(BadMutant, match="times in"):
-        mutated_sources(majority_mutant("")._replace(changes=(Change(QUORUM_FILE, old, ""),)), checkout)
+    with pytest.raises(BadMutant, match=r"(times|is not) in majority"):
+        mutated_sources(majority_mutant("")._replace(changes=(Change(QUORUM_FILE, old, "", "majority"),)), checkout)
 
 
 @pytest.mark.slow
@@ -233,6 +235,7 @@ def test_runner_lists_all_stale_mutants_before_any_trial(checkout, arguments):
     assert (result.returncode, result.stdout) == (2, "")
     stale_names = set(re.findall(r"^error: ([\w-]+):", result.stderr, re.MULTILINE))
     assert stale_names == {"old-text", "syntax", "undefined", "catcher", "tests"}
+    assert "Edit these mutants in tests/mutants/bugs/" in result.stderr
 
 
 @pytest.mark.slow
