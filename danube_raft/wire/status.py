@@ -5,8 +5,11 @@
                                             └─ NodeStatus       `status`
     ConsensusDiagnostics, SupervisorDiagnostics, HostDiagnostics ─ NodeDiagnostics    `diagnostics`
 
-The keys are part of the client protocol and of the JSON output, and many are also metric names, so they must not be
-renamed. Reports are not validated at runtime: the receiver casts a decoded map to its type.
+The keys are part of the client protocol and of the JSON output, so they must not be renamed. Reports are not validated
+at runtime: the receiver casts a decoded map to its type.
+
+A key that is declared as `Annotated[type, GAUGE | COUNTER | HISTOGRAM, description]` is also a metric of that name. The
+description is its help text in /metrics and its text in the reference. A docstring adds what concerns only the report.
 
 Most reports are declared with `total=False`, because any of their keys can be absent: a process that is starting
 reports little or nothing, a non-admin user receives a subset, and older nodes lack the newer keys.
@@ -15,7 +18,11 @@ reports little or nothing, a non-admin user receives a subset, and older nodes l
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NotRequired, TypedDict
+from typing import Annotated, NotRequired, TypedDict
+
+GAUGE = "gauge"
+COUNTER = "counter"
+HISTOGRAM = "histogram"
 
 CLIENT_CONNECTIONS = "client_connections"
 """The entry of `counters` that holds the number of open connections to the client port."""
@@ -108,15 +115,18 @@ MemberAnswer = MemberChangeProgress
 class LogStatus(TypedDict, total=False):
     """The log-writer's report."""
 
-    log_fsync_seconds: HistogramCounts
-    """Duration of each log write including its fsync, in seconds."""
+    log_fsync_seconds: Annotated[
+        HistogramCounts,
+        HISTOGRAM,
+        "Duration of one log write including its fsync, in seconds. A write may contain many entries.",
+    ]
 
 
 class _SharedStatus(TypedDict, total=False):
     """The keys that both consensus and the kv-server report."""
 
-    snapshot_index: int
-    """Index of the last log entry in this node's latest snapshot; 0 if it has none."""
+    snapshot_index: Annotated[int, GAUGE, "Index of the last log entry included in this node's latest snapshot."]
+    """0 if there is none."""
     counters: dict[str, int]
     """Counts of rejected and dropped messages by kind, and CLIENT_CONNECTIONS."""
 
@@ -128,28 +138,31 @@ class ConsensusStatus(_SharedStatus, total=False):
     """`follower`, `pre-candidate`, `candidate` or `leader`; `starting` until the node has read its log."""
     leader_id: int
     """The leader's node ID; 0 if no leader is known."""
-    leader_changes: int
-    """Number of leader changes that this node has seen since it started."""
-    unplanned_leader_changes: int
-    """The `leader_changes` other than planned transfers and the first leader that this node has seen."""
-    peer_round_trip_seconds: HistogramCounts
-    """Heartbeat round-trip times to peers, in seconds. Measured only on the leader."""
-    term: int
-    """This node's current Raft term."""
-    last_index: int
-    """Index of the last entry in this node's log."""
-    durable_index: int
-    """Index of the last log entry that is durable on this node's disk."""
-    commit_index: int
-    """Index of the last log entry that this node knows to be committed."""
+    leader_changes: Annotated[int, COUNTER, "Number of leader changes seen by this node."]
+    unplanned_leader_changes: Annotated[
+        int,
+        COUNTER,
+        "Number of leader changes seen by this node, excluding planned transfers and the first leader it saw.",
+    ]
+    peer_round_trip_seconds: Annotated[
+        HistogramCounts,
+        HISTOGRAM,
+        "Heartbeat round-trip time to peers, in seconds with 1 ms resolution. Measured only on the leader.",
+    ]
+    term: Annotated[int, GAUGE, "Current Raft term of this node."]
+    last_index: Annotated[int, GAUGE, "Index of the last entry in this node's log."]
+    durable_index: Annotated[int, GAUGE, "Index of the last log entry that is durable on this node's disk."]
+    commit_index: Annotated[int, GAUGE, "Index of the last log entry that this node knows to be committed."]
     arriving_snapshot_index: int
     """Last log index of the snapshot that this node is receiving or installing; 0 if there is none."""
     purged_index: int
     """Index of the last purged log entry. Entries up to this index exist only in a snapshot."""
-    proposals_committed: int
-    """Number of log entries that this node has seen committed since it started, including replayed entries."""
-    low_space: bool
-    """Whether the disk that holds the data directory is nearly full."""
+    proposals_committed: Annotated[
+        int,
+        COUNTER,
+        "Number of log entries that this node has seen committed since it started, including replayed entries.",
+    ]
+    low_space: Annotated[bool, GAUGE, "1 if the disk that holds the data directory is nearly full, otherwise 0."]
     low_space_node_ids: Sequence[int]
     """The running members whose disk is nearly full or full, as far as this node knows."""
     read_only: bool
@@ -160,10 +173,14 @@ class ConsensusStatus(_SharedStatus, total=False):
     """Present while the node's disk has stalled, and the other nodes commit nothing without it."""
     disk_stalled: bool
     """Present while the node's disk has stalled or is far slower than its peers' disks, even if clients are served."""
-    voters: int
-    """Number of voters in the cluster."""
-    spare_voters: int
-    """How many more voters can fail; -1 without a healthy quorum. Absent while a voter runs 0.6.0 or earlier."""
+    voters: Annotated[int, GAUGE, "Number of voters in the cluster."]
+    spare_voters: Annotated[
+        int,
+        GAUGE,
+        "Number of further voters that the cluster can lose, or -1 if this node sees no healthy quorum. "
+        "Absent while it is unknown.",
+    ]
+    """It is unknown while a voter runs 0.6.0 or earlier."""
     healthy_voter_ids: Sequence[int]
     """The voters that `spare_voters` counts: they persist entries, have caught up, and all reach each other."""
     stoppable_node_ids: Sequence[int]
@@ -172,8 +189,8 @@ class ConsensusStatus(_SharedStatus, total=False):
     """Whether this node persists entries and has caught up, and the leader counts it if it is a voter."""
     lost_file: str
     """A file of the store that was removed or replaced while the node was running; absent if there is none."""
-    disk_free_bytes: int | None
-    """Free space on the disk that holds the data directory, in bytes; None until it is first measured."""
+    disk_free_bytes: Annotated[int | None, GAUGE, "Free space on the disk that holds the data directory, in bytes."]
+    """None until it is first measured."""
     cluster_time_ms: int
     """The cluster time in milliseconds, by which leases expire. It stops while there is no leader."""
     missing: str
@@ -198,23 +215,17 @@ class ConsensusStatus(_SharedStatus, total=False):
     """The clusters that `node recover` has replaced with this cluster, newest first. Absent if there are none."""
     pids: dict[str, int]
     """The process ID of each of the node's processes, by process name."""
-    peer_sent_bytes: int
-    """Bytes sent to peers since the node started."""
-    peer_received_bytes: int
-    """Bytes received from peers since the node started."""
+    peer_sent_bytes: Annotated[int, COUNTER, "Bytes sent to peers."]
+    peer_received_bytes: Annotated[int, COUNTER, "Bytes received from peers."]
 
 
 class KvStatus(_SharedStatus, total=False):
     """The kv-server's report. Its handler and each of its services contribute some of the keys."""
 
-    applied_index: int
-    """Index of the last log entry applied to this node's state machine."""
-    revision: int
-    """The current revision of the store on this node."""
-    keys: int
-    """Number of keys in the store."""
-    history_events: int
-    """Number of events retained for watches and for reads at past revisions."""
+    applied_index: Annotated[int, GAUGE, "Index of the last log entry applied to this node's state machine."]
+    revision: Annotated[int, GAUGE, "Current revision of the store on this node."]
+    keys: Annotated[int, GAUGE, "Number of keys in the store."]
+    history_events: Annotated[int, GAUGE, "Number of events retained for watches and for reads at past revisions."]
     history_max_events: int
     """This node's limit on the number of retained events.
 
@@ -224,40 +235,46 @@ class KvStatus(_SharedStatus, total=False):
     """The age up to which this node retains the history, in milliseconds; 0 if none is configured."""
     history_retention_revisions: int
     """The number of revisions that this node retains; 0 if none is configured."""
-    history_cut_short: bool
-    """Whether this node, as leader, has compacted history that a retention still covers, due to `history_max_bytes`."""
+    history_cut_short: Annotated[
+        bool,
+        GAUGE,
+        "1 if history_max_bytes has made this node compact history that a retention setting covers, otherwise 0.",
+    ]
+    """The node does so only as leader."""
     history_max_bytes: int
     """This node's limit on the size of the history, in bytes. `restore` uses it to predict whether it can be undone."""
     max_request_bytes: int
     """The size of the largest request that this node accepts. A client checks it before it exceeds the default."""
     max_txn_ops: int
     """The number of conditions, and of steps per branch, that this node accepts in a transaction."""
-    compaction_revision: int
-    """The revision up to which the history has been compacted."""
-    state_bytes: int
-    """Size of the store as counted against its quota, in bytes."""
+    compaction_revision: Annotated[int, GAUGE, "Revision up to which the history has been compacted."]
+    state_bytes: Annotated[int, GAUGE, "Size of the store as counted against its quota, in bytes."]
     history_bytes: int
     """The part of `state_bytes` that is past versions, which a compaction frees. Absent from nodes up to 0.7.0."""
-    state_memory_bytes: int
-    """Size of the store in memory, as the sizing rule counts it, in bytes. Up to 0.4.0, `state_bytes` is this size."""
-    quota_bytes: int
-    """The cluster's quota, in bytes. Absent from nodes up to 0.3.0, whose quota is 2 GiB."""
+    state_memory_bytes: Annotated[int, GAUGE, "Size of the store in memory, as the sizing rule counts it, in bytes."]
+    """Up to 0.4.0, `state_bytes` is this size."""
+    quota_bytes: Annotated[int, GAUGE, "Quota of the store, in bytes."]
+    """Absent from nodes up to 0.3.0, whose quota is 2 GiB."""
     configured_quota_bytes: int
     """This node's setting `quota_bytes`; 0 if it is not specified."""
-    feature_level: int
-    """The cluster's feature level, which determines the requests that it supports."""
+    feature_level: Annotated[int, GAUGE, "Current feature level of the cluster."]
+    """It determines the requests that the cluster supports."""
     level_awaits: str
     """In a new cluster, the members that have yet to report their feature level; empty otherwise."""
     full: bool
     """Whether the store has reached its quota."""
-    low_memory: bool
-    """Whether the store has reached `memory_capacity_bytes`, so that the node rejects writes that need more space."""
-    memory_capacity_bytes: int
-    """The `state_bytes` at which keys and values of the current sizes fill the memory of this node or of a voter."""
+    low_memory: Annotated[
+        bool, GAUGE, "1 if this node rejects writes that need more space for lack of memory, otherwise 0."
+    ]
+    """It does so when the store has reached `memory_capacity_bytes`."""
+    memory_capacity_bytes: Annotated[
+        int, GAUGE, "Store size at which keys of the current sizes fill a voter's memory, in bytes."
+    ]
+    """It is a value of `state_bytes`. This node's memory counts even if the node is not a voter."""
     memory_node_id: int
     """The ID of the node whose memory determines `memory_capacity_bytes`."""
-    memory_limit_bytes: int
-    """This node's memory limit, in bytes; absent if it is unknown."""
+    memory_limit_bytes: Annotated[int, GAUGE, "Memory limit of this node, in bytes."]
+    """Absent if it is unknown."""
     memory_limit_source: str
     """What imposes the memory limit: `cgroup`, `RAM`, `RLIMIT_AS`, `RLIMIT_DATA` or `memory_limit_bytes`."""
     on_container_layer: bool
@@ -268,77 +285,76 @@ class KvStatus(_SharedStatus, total=False):
     """Whether the etcd port requires authentication."""
     auth_revision: int
     """A counter that increases with each change to passwords and roles."""
-    leases: int
-    """Number of leases in the store."""
-    sessions: int
-    """Number of client sessions in the store."""
-    proposals_applied: int
-    """Number of log entries that this node has applied since it started, including replayed entries."""
-    apply_seconds: HistogramCounts
-    """Time to apply each batch of committed entries, in seconds."""
-    slow_requests: int
-    """Number of requests since the node started that took longer than `slow_request_ms`."""
+    leases: Annotated[int, GAUGE, "Number of leases in the store."]
+    sessions: Annotated[int, GAUGE, "Number of client sessions in the store."]
+    proposals_applied: Annotated[
+        int, COUNTER, "Number of log entries that this node has applied since it started, including replayed entries."
+    ]
+    apply_seconds: Annotated[HistogramCounts, HISTOGRAM, "Time to apply one batch of committed entries, in seconds."]
+    slow_requests: Annotated[int, COUNTER, "Number of requests that took longer than slow_request_ms."]
     serves: bool
     """Whether the kv-server has finished starting up."""
-    requests: int
-    """Number of client requests received since the node started."""
-    answers: int
-    """Number of successful responses sent since the node started, excluding watch events."""
+    requests: Annotated[int, COUNTER, "Number of client requests received by this node."]
+    answers: Annotated[int, COUNTER, "Number of successful responses sent to clients, excluding watch events."]
     request_errors: dict[str, int]
     """Counts of failed requests by error class."""
-    client_received_bytes: int
-    """Bytes received from clients since the node started."""
-    client_sent_bytes: int
-    """Bytes sent to clients since the node started."""
+    client_received_bytes: Annotated[int, COUNTER, "Bytes received from clients."]
+    client_sent_bytes: Annotated[int, COUNTER, "Bytes sent to clients."]
 
-    digest_index: int
-    """Log index of the last state digest that this node compared with its peers; 0 if there is none."""
+    digest_index: Annotated[int, GAUGE, "Log index of the last state digest that this node compared with its peers."]
+    """0 if there is none."""
     digest_difference: str
     """Human-readable text about diverged replicas; empty if the last comparison found none."""
     digest_pid: int
     """Process ID of the kv-server while it computes a state digest, otherwise 0."""
-    digests: int
-    """Number of state digests that this node has computed since it started."""
-    digests_failed: int
-    """Number of state digests that this node has failed to compute since it started."""
+    digests: Annotated[int, COUNTER, "Number of state digests computed by this node."]
+    digests_failed: Annotated[int, COUNTER, "Number of state digests that this node failed to compute."]
 
-    proposals_pending: int
-    """Number of writes from this node's clients that are waiting to be applied."""
-    proposals_failed: int
-    """Number of writes from this node's clients that were not applied before their deadline."""
-    write_seconds: HistogramCounts
-    """Write latencies from receiving the request to sending the response, in seconds."""
-    reads_pending: int
-    """Number of reads from this node's clients that are waiting for a response."""
+    proposals_pending: Annotated[
+        int, GAUGE, "Number of writes from this node's clients that are waiting to be applied."
+    ]
+    proposals_failed: Annotated[
+        int, COUNTER, "Number of writes from this node's clients that were not applied before their deadline."
+    ]
+    write_seconds: Annotated[
+        HistogramCounts,
+        HISTOGRAM,
+        "Write latency from receiving the request to sending the response, in seconds with 1 ms resolution.",
+    ]
+    reads_pending: Annotated[int, GAUGE, "Number of reads from this node's clients that are waiting for a response."]
 
-    snapshot_bytes: int
-    """Size of this node's latest snapshot file in bytes; 0 if it has none."""
+    snapshot_bytes: Annotated[int, GAUGE, "Size of this node's latest snapshot file, in bytes."]
+    """0 if there is none."""
     memory_snapshot_path: str
     """The file of a snapshot that the node holds in memory because its disk is full; absent if there is none."""
     snapshot_pid: int
     """Process ID of the kv-server while it writes or verifies a snapshot, otherwise 0."""
-    snapshots_taken: int
-    """Number of snapshots that this node has written since it started."""
-    snapshots_failed: int
-    """Number of snapshots that this node has failed to write since it started."""
-    snapshot_seconds: HistogramCounts
-    """Time from the start of each snapshot until its file is durable, in seconds."""
+    snapshots_taken: Annotated[int, COUNTER, "Number of snapshots written by this node."]
+    snapshots_failed: Annotated[
+        int, COUNTER, "Number of snapshots that this node failed to write. Failed snapshots are retried automatically."
+    ]
+    snapshot_seconds: Annotated[
+        HistogramCounts, HISTOGRAM, "Time from the start of a snapshot until its file is durable, in seconds."
+    ]
 
-    watchers: int
-    """Number of open watches on this node."""
-    watches_opened: int
-    """Number of watches opened since the node started."""
-    watches_ended: int
-    """Number of watches closed since the node started."""
+    watchers: Annotated[int, GAUGE, "Number of open watches on this node."]
+    watches_opened: Annotated[int, COUNTER, "Number of watches opened on this node."]
+    watches_ended: Annotated[int, COUNTER, "Number of watches closed on this node."]
 
 
 class CertificateStatus(TypedDict, total=False):
     """When the certificates of the etcd port expire, as Unix time, and why the last reload failed."""
 
-    etcd_certificate_expiry_seconds: int | None
-    """Earliest expiry in `etcd_cert_file`, as Unix time in seconds; None or absent without a certificate."""
-    etcd_client_ca_expiry_seconds: int | None
-    """Earliest expiry in `etcd_client_ca_file`, as Unix time in seconds; None or absent without a certificate."""
+    etcd_certificate_expiry_seconds: Annotated[
+        int | None, GAUGE, "Earliest expiry of the certificates loaded from etcd_cert_file, as Unix time in seconds."
+    ]
+    """None or absent without a certificate."""
+    etcd_client_ca_expiry_seconds: Annotated[
+        int | None,
+        GAUGE,
+        "Earliest expiry of the certificates loaded from etcd_client_ca_file, as Unix time in seconds.",
+    ]
+    """None or absent without a certificate."""
     etcd_client_ca_latest_expiry_seconds: int | None
     """Latest expiry in `etcd_client_ca_file`, as Unix time in seconds; None or absent without a certificate."""
     etcd_reload_error: str
@@ -361,10 +377,8 @@ class TableUsage(TypedDict, total=False):
 class EtcdConnections(TypedDict, total=False):
     """The connections to the etcd port."""
 
-    etcd_connections: int
-    """Number of open client connections to the etcd port."""
-    etcd_connections_max: int
-    """Number of connections at which the etcd port rejects new clients."""
+    etcd_connections: Annotated[int, GAUGE, "Number of open client connections to the etcd port."]
+    etcd_connections_max: Annotated[int, GAUGE, "Number of connections at which the etcd port rejects new clients."]
     etcd_connection_table: TableUsage
     """Who holds the connections to the etcd port."""
 
@@ -372,8 +386,12 @@ class EtcdConnections(TypedDict, total=False):
 class EtcdRejections(TypedDict, total=False):
     """The calls that the etcd port has rejected with `too many requests`, because it could not serve them in time."""
 
-    etcd_rejected_calls: int
-    """Number of calls that the etcd port has rejected in an overload, since its process started."""
+    etcd_rejected_calls: Annotated[
+        int,
+        COUNTER,
+        "Number of calls that the etcd port rejected with `too many requests`, because it could not serve them "
+        "in time.",
+    ]
     etcd_recent_rejected_calls: int
     """Number of calls that the etcd port has rejected in an overload, in about the last five to ten minutes."""
     etcd_busiest_host: str
@@ -397,7 +415,8 @@ class ProcessStatus(CoreStatus, LogStatus, EtcdStatus, total=False):
 class NodeStatus(CoreStatus, total=False):
     """The result of `status`: a node's identity, Raft state and statistics.
 
-    A non-admin user receives only the keys that identify the node and its leader and show its progress.
+    A non-admin user receives only the keys that identify the node and its leader and show its progress. Cumulative
+    counts and histograms restart from 0 with the node's processes.
     """
 
     node_id: int
@@ -483,10 +502,11 @@ class BackupStatus(TypedDict, total=False):
     """The configured interval between backups, in milliseconds."""
     backup_at_ms: int
     """Unix time in milliseconds of the latest backup; 0 if there is none."""
-    backup_bytes: int
-    """Size of the latest backup in bytes; 0 if there is none."""
-    backups_failed: int
-    """Number of times that a scheduled backup or its retention has failed since the node started."""
+    backup_bytes: Annotated[int, GAUGE, "Size of the latest backup in backup_dir, in bytes."]
+    """0 if there is none."""
+    backups_failed: Annotated[
+        int, COUNTER, "Number of times that a scheduled backup or its retention failed on this node. Both are retried."
+    ]
     backups_future_dated: int
     """Number of this cluster's backups that are dated in the future, according to the node's clock."""
     backup_error: str
@@ -517,8 +537,9 @@ class JobFailures(TypedDict, total=False):
 class DroppedLogLines(TypedDict, total=False):
     """The log lines that the node dropped instead of waiting for their reader."""
 
-    log_lines_dropped: int
-    """Number of log lines that the node has dropped since it started."""
+    log_lines_dropped: Annotated[
+        int, COUNTER, "Number of log lines that were dropped because standard error did not accept them."
+    ]
     log_dropped_at_ms: int
     """Unix time in milliseconds at which the node last dropped a log line; 0 if it has dropped none."""
 
@@ -528,10 +549,18 @@ class KeyDeliveryStatus(TypedDict, total=False):
 
     key_delivery_error: str
     """Why the node cannot deliver the cluster key to other nodes; absent if no delivery is failing."""
-    raft_certificate_expiry_seconds: int
-    """Earliest expiry of the node's peer certificates, as Unix time in seconds; absent without a certificate."""
-    raft_ca_expiry_seconds: int
-    """Expiry of the CA that issued those certificates, as Unix time in seconds; absent without `raft_ca_file`."""
+    raft_certificate_expiry_seconds: Annotated[
+        int,
+        GAUGE,
+        "Earliest expiry of the certificates in raft_cert_file and raft_client_cert_file, as Unix time in seconds.",
+    ]
+    """Absent without a certificate."""
+    raft_ca_expiry_seconds: Annotated[
+        int,
+        GAUGE,
+        "Expiry of the CA in raft_ca_file that issued the node's peer certificates, as Unix time in seconds.",
+    ]
+    """Absent without `raft_ca_file`."""
 
 
 class SupervisorDiagnostics(
@@ -546,8 +575,9 @@ class SupervisorDiagnostics(
 ):
     """The part of `diagnostics` that the supervisor provides."""
 
-    restarts: int
-    """Number of restarts of the node's core processes (counted together) or of its etcd process."""
+    restarts: Annotated[
+        int, COUNTER, "Number of restarts of the node's core processes (counted together) or of its etcd process."
+    ]
     restart_reason: str
     """Human-readable text about the cause of the last restart; empty if there was none."""
     restart_code: str
@@ -576,7 +606,10 @@ class HostDiagnostics(TypedDict, total=False):
 
 
 class NodeDiagnostics(ConsensusDiagnostics, SupervisorDiagnostics, HostDiagnostics, total=False):
-    """The result of `diagnostics`: a node's recent activity, elections, restarts, backups and resource usage."""
+    """The result of `diagnostics`: a node's recent activity, elections, restarts, backups and resource usage.
+
+    Cumulative counts restart from 0 with the node, and the count of `etcd_rejected_calls` with the etcd process.
+    """
 
     requests: Sequence[Sequence[float]]
     """Rows of age in ms, requests, errors, and the count, sum and maximum in ms of the write latencies."""

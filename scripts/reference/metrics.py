@@ -11,16 +11,17 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple, cast
+from unittest.mock import patch
 
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from danube_raft.node.boot import Identity
-from danube_raft.node.handler import CONSENSUS, ETCD, KV, PROCESSES
+from danube_raft.node.handler import CONSENSUS, ETCD, KV, PROCESSES, SUPERVISOR
 from danube_raft.node.histogram import BUCKET_BOUNDS_S, Histogram
 from danube_raft.node.supervisor import metrics
 from danube_raft.node.supervisor.view import NodeView, ProcessView
-from danube_raft.wire.status import CLIENT_CONNECTIONS, PEER_MESSAGES_UNSENT, ProcessStatus
+from danube_raft.wire.status import CLIENT_CONNECTIONS, HISTOGRAM, PEER_MESSAGES_UNSENT, ProcessStatus
 from scripts.reference.markdown import escape, render_code, render_table
 
 ALERT_RULES_FILE = Path(__file__).parents[2] / "contrib" / "prometheus-alerts.yaml"
@@ -47,23 +48,27 @@ def parse_metrics(page: str) -> list[ExportedMetric]:
 
 def list_declared_metrics() -> list[ExportedMetric]:
     """All metrics that a node can export."""
+    reports: dict[str, dict[str, Any]] = {process: {} for process in metrics.REPORT_TYPES}
+    for name, metric in metrics.REPORTED_METRICS.items():
+        reports[metric.process][name] = Histogram().report() if metric.kind == HISTOGRAM else 1
+    # A metric with labels shows them only if it has a sample.
+    reports[CONSENSUS] |= {
+        "members": [{"node_id": 2, "lag_entries": 0}],
+        "counters": {PEER_MESSAGES_UNSENT: 1},
+        "etcd_members": [{"node_id": 1, "member_id": 1, "is_learner": False}],
+        "etcd_member_id": 1,
+    }
+    reports[KV] |= {"request_errors": {"Timeout": 1}, "counters": {CLIENT_CONNECTIONS: 1}}
+
     processes = {name: ProcessView(name, os.getpid(), 0, 0) for name in (*PROCESSES, ETCD)}
     for name, process in processes.items():
-        report: dict[str, Any] = dict.fromkeys([*metrics.GAUGES.get(name, ()), *metrics.COUNTERS.get(name, ())], 1)
-        report |= dict.fromkeys(metrics.HISTOGRAMS.get(name, ()), Histogram().report())
-        # A metric with labels shows them only if it has a sample.
-        if name == CONSENSUS:
-            report |= {"members": [{"node_id": 2, "lag_entries": 0}], "counters": {PEER_MESSAGES_UNSENT: 1}}
-            report |= {"etcd_members": [{"node_id": 1, "member_id": 1, "is_learner": False}], "etcd_member_id": 1}
-        elif name == KV:
-            report |= {"request_errors": {"Timeout": 1}, "counters": {CLIENT_CONNECTIONS: 1}}
-        process.report = cast("ProcessStatus", report)
+        process.report = cast("ProcessStatus", reports[name])
     view = NodeView()
     view.record_start(Identity(1, 1, 1), tuple(processes[name] for name in PROCESSES))
     view.etcd, view.has_etcd_port = (processes[ETCD],), True
-    view.backup = {"backup_ms": 1, "backup_at_ms": 1, "backup_bytes": 1, "backups_failed": 0}
-    view.key_delivery_status = lambda: {"raft_certificate_expiry_seconds": 1, "raft_ca_expiry_seconds": 1}
-    return parse_metrics(metrics.render(view, os.getpid()).decode())
+    view.backup = {"backup_ms": 1, "backup_at_ms": 1}
+    with patch.object(view, "diagnostics", return_value=reports[SUPERVISOR]):
+        return parse_metrics(metrics.render(view, os.getpid()).decode())
 
 
 def render_blocks() -> Iterator[str]:

@@ -218,14 +218,29 @@ def _list_declarations(cls: type) -> list[tuple[str, str | None]]:
     for node, next_node in itertools.pairwise([*statements, None]):
         if isinstance(node, ast.AnnAssign | ast.Assign):
             target = node.target if isinstance(node, ast.AnnAssign) else node.targets[0]
-            parts = [f"`{ast.unparse(node.annotation)}`."] if isinstance(node, ast.AnnAssign) else []
-            doc = ""
-            if isinstance(next_node, ast.Expr) and isinstance(next_node.value, ast.Constant):
-                doc = " ".join([*parts, str(next_node.value.value)])
+            doc = _describe_field(node, next_node)
             pattern = r"(\w+)" if node in tree.body else r"self\.(\w+)"
             if match := re.fullmatch(pattern, ast.unparse(target)):
                 fields.append((match[1], doc))
     return fields + [(function.name, None) for function in functions]
+
+
+def _describe_field(field: ast.AnnAssign | ast.Assign, next_node: ast.stmt | None) -> str:
+    """The type and the description of a field, or an empty string if it has no description.
+
+    The description of a status key that is a metric starts with the help text in its annotation.
+    """
+    annotation = field.annotation if isinstance(field, ast.AnnAssign) else None
+    texts = []
+    match annotation:
+        case ast.Subscript(ast.Name("Annotated"), ast.Tuple([value_type, _, ast.Constant(str(help_text))])):
+            annotation = value_type
+            texts.append(re.sub(r"^1 if (.*), otherwise 0\.", r"Whether \1.", help_text))
+    if isinstance(next_node, ast.Expr) and isinstance(next_node.value, ast.Constant):
+        texts.append(str(next_node.value.value))
+    if texts and annotation:
+        texts.insert(0, f"`{ast.unparse(annotation)}`.")
+    return " ".join(texts)
 
 
 def _require_docstring(value: Any) -> str:

@@ -3,6 +3,9 @@
 This module counts nothing itself. A process's counters reset when it restarts, as Prometheus expects. While a process
 is down, its metrics are absent, except for `has_leader` and `is_leader`. Memory use and CPU time are read from the
 operating system at scrape time.
+
+A metric that is one key of a report is declared with that key, in `wire/status.py`. This module describes only the
+metrics that it computes, or that have labels.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, NamedTuple, get_origin, get_type_hints
 
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 from prometheus_client.core import HistogramMetricFamily, InfoMetricFamily, Metric
@@ -28,139 +31,46 @@ from danube_raft.node.system.clocks import monotonic_ms
 from danube_raft.node.system.memory import read_counters, read_process_memory_bytes
 from danube_raft.process_stat import read_process_stat
 from danube_raft.version import __version__
-from danube_raft.wire.status import CLIENT_CONNECTIONS, HistogramCounts, ProcessStatus
+from danube_raft.wire.status import (
+    CLIENT_CONNECTIONS,
+    COUNTER,
+    GAUGE,
+    HISTOGRAM,
+    ConsensusStatus,
+    EtcdStatus,
+    HistogramCounts,
+    KvStatus,
+    LogStatus,
+    ProcessStatus,
+    SupervisorDiagnostics,
+)
 
 METRIC_PREFIX = "danube_raft_"
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 
-GAUGES = {
-    CONSENSUS: {
-        "term": "Current Raft term of this node.",
-        "last_index": "Index of the last entry in this node's log.",
-        "durable_index": "Index of the last log entry that is durable on this node's disk.",
-        "commit_index": "Index of the last log entry that this node knows to be committed.",
-        "voters": "Number of voters in the cluster.",
-        "spare_voters": (
-            "Number of further voters that the cluster can lose, or -1 if this node sees no healthy quorum. "
-            "Absent while it is unknown."
-        ),
-        "low_space": "1 if the disk that holds the data directory is nearly full, otherwise 0.",
-        "disk_free_bytes": "Free space on the disk that holds the data directory, in bytes.",
-    },
-    KV: {
-        "applied_index": "Index of the last log entry applied to this node's state machine.",
-        "feature_level": "Current feature level of the cluster.",
-        "revision": "Current revision of the store on this node.",
-        "compaction_revision": "Revision up to which the history has been compacted.",
-        "proposals_pending": "Number of writes from this node's clients that are waiting to be applied.",
-        "reads_pending": "Number of reads from this node's clients that are waiting for a response.",
-        "watchers": "Number of open watches on this node.",
-        "keys": "Number of keys in the store.",
-        "leases": "Number of leases in the store.",
-        "sessions": "Number of client sessions in the store.",
-        "history_events": "Number of events retained for watches and for reads at past revisions.",
-        "history_cut_short": (
-            "1 if history_max_bytes has made this node compact history that a retention setting covers, otherwise 0."
-        ),
-        "state_bytes": "Size of the store as counted against its quota, in bytes.",
-        "state_memory_bytes": "Size of the store in memory, as the sizing rule counts it, in bytes.",
-        "quota_bytes": "Quota of the store, in bytes.",
-        "memory_limit_bytes": "Memory limit of this node, in bytes.",
-        "memory_capacity_bytes": "Store size at which keys of the current sizes fill a voter's memory, in bytes.",
-        "low_memory": "1 if this node rejects writes that need more space for lack of memory, otherwise 0.",
-        "snapshot_index": "Index of the last log entry included in this node's latest snapshot.",
-        "snapshot_bytes": "Size of this node's latest snapshot file, in bytes.",
-        "digest_index": "Log index of the last state digest that this node compared with its peers.",
-    },
-    ETCD: {
-        "etcd_connections": "Number of open client connections to the etcd port.",
-        "etcd_connections_max": "Number of connections at which the etcd port rejects new clients.",
-        "etcd_certificate_expiry_seconds": (
-            "Earliest expiry of the certificates loaded from etcd_cert_file, as Unix time in seconds."
-        ),
-        "etcd_client_ca_expiry_seconds": (
-            "Earliest expiry of the certificates loaded from etcd_client_ca_file, as Unix time in seconds."
-        ),
-    },
-    SUPERVISOR: {
-        "backup_age_seconds": (
-            "Age of the latest backup in backup_dir, or the node's uptime if there is no backup, in seconds."
-        ),
-        "backup_interval_seconds": "Configured interval between backups (backup_ms), in seconds.",
-        "backup_bytes": "Size of the latest backup in backup_dir, in bytes.",
-        "raft_certificate_expiry_seconds": (
-            "Earliest expiry of the certificates in raft_cert_file and raft_client_cert_file, as Unix time in seconds."
-        ),
-        "raft_ca_expiry_seconds": (
-            "Expiry of the CA in raft_ca_file that issued the node's peer certificates, as Unix time in seconds."
-        ),
-    },
+REPORT_TYPES = {
+    SUPERVISOR: SupervisorDiagnostics,
+    LOG: LogStatus,
+    CONSENSUS: ConsensusStatus,
+    KV: KvStatus,
+    ETCD: EtcdStatus,
 }
-"""For each process, the help text by metric name. The name is also the key in the process's report."""
+"""If two reports have the same key, the later report provides the metric."""
 
-COUNTERS = {
-    CONSENSUS: {
-        "leader_changes": "Number of leader changes seen by this node.",
-        "unplanned_leader_changes": (
-            "Number of leader changes seen by this node, excluding planned transfers and the first leader it saw."
-        ),
-        "proposals_committed": (
-            "Number of log entries that this node has seen committed since it started, including replayed entries."
-        ),
-        "peer_sent_bytes": "Bytes sent to peers.",
-        "peer_received_bytes": "Bytes received from peers.",
-    },
-    SUPERVISOR: {
-        "backups_failed": (
-            "Number of times that a scheduled backup or its retention failed on this node. Both are retried."
-        ),
-        "log_lines_dropped": "Number of log lines that were dropped because standard error did not accept them.",
-    },
-    KV: {
-        "requests": "Number of client requests received by this node.",
-        "answers": "Number of successful responses sent to clients, excluding watch events.",
-        "watches_opened": "Number of watches opened on this node.",
-        "watches_ended": "Number of watches closed on this node.",
-        "client_received_bytes": "Bytes received from clients.",
-        "client_sent_bytes": "Bytes sent to clients.",
-        "proposals_applied": (
-            "Number of log entries that this node has applied since it started, including replayed entries."
-        ),
-        "proposals_failed": "Number of writes from this node's clients that were not applied before their deadline.",
-        "snapshots_taken": "Number of snapshots written by this node.",
-        "snapshots_failed": (
-            "Number of snapshots that this node failed to write. Failed snapshots are retried automatically."
-        ),
-        "digests": "Number of state digests computed by this node.",
-        "digests_failed": "Number of state digests that this node failed to compute.",
-        "slow_requests": "Number of requests that took longer than slow_request_ms.",
-    },
-    ETCD: {
-        "etcd_rejected_calls": (
-            "Number of calls that the etcd port rejected with `too many requests`, because it could not serve them "
-            "in time."
-        ),
-    },
-}
 
-HISTOGRAMS = {
-    LOG: {
-        "log_fsync_seconds": (
-            "Duration of one log write including its fsync, in seconds. A write may contain many entries."
-        )
-    },
-    CONSENSUS: {
-        "peer_round_trip_seconds": (
-            "Heartbeat round-trip time to peers, in seconds with 1 ms resolution. Measured only on the leader."
-        )
-    },
-    KV: {
-        "write_seconds": (
-            "Write latency from receiving the request to sending the response, in seconds with 1 ms resolution."
-        ),
-        "apply_seconds": "Time to apply one batch of committed entries, in seconds.",
-        "snapshot_seconds": "Time from the start of a snapshot until its file is durable, in seconds.",
-    },
+class ReportedMetric(NamedTuple):
+    """A metric whose value is one key of a process's report."""
+
+    process: str
+    kind: str
+    help_text: str
+
+
+REPORTED_METRICS = {
+    name: ReportedMetric(process, *annotation.__metadata__)
+    for process, report_type in REPORT_TYPES.items()
+    for name, annotation in get_type_hints(report_type, include_extras=True).items()
+    if get_origin(annotation) is Annotated
 }
 
 
@@ -180,18 +90,6 @@ class NodeCollector(Collector):
         status = self._view.report(CONSENSUS) | self._view.report(KV)
         yield etcd_metrics.etcd_alarm_metric(status, self._view.identity.node_id)
 
-    def _backup_report(self) -> dict[str, object]:
-        """The backup status, and the metrics derived from it."""
-        status = self._view.backup_status()
-        if not status:
-            return {}
-        last_backup_time_s = status["backup_at_ms"] / 1_000 or read_process_stat(self._supervisor_pid).started_at_s
-        return {
-            **status,
-            "backup_age_seconds": max(0, round(time.time() - last_backup_time_s)),
-            "backup_interval_seconds": status["backup_ms"] / 1_000,
-        }
-
     def _native_metrics(self) -> Iterator[Metric]:
         # Read the process list once, so that a concurrent restart cannot mix two boot epochs.
         reports = {process.name: _current_report(process) for process in (*self._view.processes, *self._view.etcd)}
@@ -203,19 +101,8 @@ class NodeCollector(Collector):
         help_text = "1 if the alarm is active, otherwise 0. Writes fail until the alarm is disarmed."
         yield _gauge("alarm_active", help_text, alarm=[(alarm, alarm in alarms) for alarm in ("nospace", "corrupt")])
 
-        supervisor_report = {
-            **self._backup_report(),
-            **self._view.dropped_log_lines(),
-            **self._view.key_delivery_status(),
-        }
-        reports_by_process: dict[str, Mapping[str, Any]] = {**reports, SUPERVISOR: supervisor_report}
-        for metric_factory, metrics in ((_gauge, GAUGES), (_counter, COUNTERS), (_histogram, HISTOGRAMS)):
-            for process, help_texts in metrics.items():
-                report = reports_by_process.get(process, {})
-                for name, help_text in help_texts.items():
-                    if report.get(name) is not None:
-                        yield metric_factory(name, help_text, report[name])
-
+        yield from _reported_metrics({**reports, SUPERVISOR: self._view.diagnostics()})
+        yield from self._backup_metrics()
         yield from _counter_metrics(reports)
         help_text = "Number of client requests that failed, by error class."
         yield _counter("request_errors", help_text, error=kv_report.get("request_errors", {}).items())
@@ -223,6 +110,16 @@ class NodeCollector(Collector):
         help_text = "1 if the fault affects this node, otherwise 0."
         yield _gauge("fault_active", help_text, fault=[(fault.code, condition.has(fault)) for fault in FAULTS])
         yield from self._process_metrics()
+
+    def _backup_metrics(self) -> Iterator[Metric]:
+        status = self._view.backup_status()
+        if not status:
+            return
+        last_backup_time_s = status["backup_at_ms"] / 1_000 or read_process_stat(self._supervisor_pid).started_at_s
+        help_text = "Age of the latest backup in backup_dir, or the node's uptime if there is no backup, in seconds."
+        yield _gauge("backup_age_seconds", help_text, max(0, round(time.time() - last_backup_time_s)))
+        help_text = "Configured interval between backups (backup_ms), in seconds."
+        yield _gauge("backup_interval_seconds", help_text, status["backup_ms"] / 1_000)
 
     def _leadership_metrics(self, report: ProcessStatus) -> Iterator[Metric]:
         identity = self._view.identity
@@ -238,8 +135,6 @@ class NodeCollector(Collector):
 
     def _process_metrics(self) -> Iterator[Metric]:
         view = self._view
-        help_text = "Number of restarts of the node's core processes (counted together) or of its etcd process."
-        yield _counter("restarts", help_text, view.restarts)
         help_text = "Boot epoch that followed the last requested shutdown of this node, or else 1, as a label."
         yield _info("planned_start", help_text, {"boot_epoch": view.stopped_boot_epoch + 1})
         last_restart = view.last_restart
@@ -288,8 +183,8 @@ def _metric(kind: str, /, name: str, help_text: str, value: float = 0, **series:
     return etcd_metrics.build_metric(kind, METRIC_PREFIX + name, help_text, samples if series else [({}, value)])
 
 
-_gauge = partial(_metric, "gauge")
-_counter = partial(_metric, "counter")
+_gauge = partial(_metric, GAUGE)
+_counter = partial(_metric, COUNTER)
 
 
 def _info(name: str, help_text: str, labels: Mapping[str, object]) -> Metric:
@@ -299,6 +194,13 @@ def _info(name: str, help_text: str, labels: Mapping[str, object]) -> Metric:
 def _histogram(name: str, help_text: str, histogram: HistogramCounts) -> Metric:
     buckets = list(zip((*map(str, BUCKET_BOUNDS_S), "+Inf"), accumulate(histogram["counts"]), strict=True))
     return HistogramMetricFamily(METRIC_PREFIX + name, help_text, buckets=buckets, sum_value=histogram["sum_s"])
+
+
+def _reported_metrics(reports: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
+    for name, (process, kind, help_text) in REPORTED_METRICS.items():
+        value = reports.get(process, {}).get(name)
+        if value is not None:
+            yield _histogram(name, help_text, value) if kind == HISTOGRAM else _metric(kind, name, help_text, value)
 
 
 def _counter_metrics(reports: Mapping[str, ProcessStatus]) -> Iterator[Metric]:

@@ -3,6 +3,7 @@
 import os
 import random
 import time
+from typing import Annotated, get_origin, get_type_hints, is_typeddict
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -12,11 +13,11 @@ from danube_raft.node.boot import Identity
 from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG
 from danube_raft.node.histogram import BUCKET_BOUNDS_S, Histogram
 from danube_raft.node.supervisor.etcd_metrics import ETCD_METRIC_ALIASES
-from danube_raft.node.supervisor.metrics import COUNTERS, GAUGES, HISTOGRAMS, render
+from danube_raft.node.supervisor.metrics import render
 from danube_raft.node.supervisor.view import NodeView, ProcessView, Restart
 from danube_raft.node.system.clocks import Instant, monotonic_ms, wall_clock_ms
 from danube_raft.wire import local
-from danube_raft.wire.status import ConsensusStatus, EtcdStatus, KvStatus, LogStatus
+from danube_raft.wire import status as status_reports
 from scripts.reference.metrics import list_declared_metrics
 from tests.support.stepped.stepped_node import SteppedNode
 
@@ -75,21 +76,17 @@ def test_known_metric_names_are_exported(monitored):
     assert {name for name, _, _ in monitored.labelled_samples()} >= KNOWN_METRICS
 
 
-@pytest.mark.parametrize(
-    ("process", "report"),
-    [(LOG, LogStatus), (CONSENSUS, ConsensusStatus), (KV, KvStatus), (ETCD, EtcdStatus)],
-)
-def test_every_metric_name_is_a_declared_status_report_key(process, report):
-    """mypy does not check these names, and the collector skips a key that a report lacks."""
-    names = {name for table in (GAUGES, COUNTERS, HISTOGRAMS) for name in table.get(process, ())}
-    assert names
-    assert names - report.__annotations__.keys() == set()
-
-
 def test_complete_status_reports_export_every_metric_and_etcd_alias():
+    """The collector ignores a metric that is declared in a report which the supervisor does not receive."""
+    declared_names = {
+        f"danube_raft_{name}"
+        for report_type in filter(is_typeddict, vars(status_reports).values())
+        for name, annotation in get_type_hints(report_type, include_extras=True).items()
+        if get_origin(annotation) is Annotated
+    }
     names = {item.name.removesuffix("_total") for item in list_declared_metrics()}
-    tables = [texts for table in (GAUGES, COUNTERS, HISTOGRAMS) for texts in table.values()]
-    assert {f"danube_raft_{name}" for texts in tables for name in texts} - names == set()
+    assert declared_names
+    assert declared_names - names == set()
     assert {name for name, _, _ in ETCD_METRIC_ALIASES} - names == set()
 
 

@@ -316,8 +316,9 @@ class _FullReport(Mapping[str, Any]):
 
     def __getitem__(self, name):
         from danube_raft.node.histogram import Histogram
+        from danube_raft.wire.status import ProcessStatus
 
-        if name.endswith("_seconds") and not name.endswith("_expiry_seconds"):
+        if "HistogramCounts" in str(ProcessStatus.__annotations__.get(name)):
             return Histogram().report()
         # A process ID must be real. Any number works for the other keys.
         return {
@@ -355,6 +356,7 @@ def _metrics():
         etcd=processes[3:],
         backup=backup,
         backup_status=lambda: backup,
+        diagnostics=_FullReport,
         has_etcd_port=True,
         report=lambda _: {"full": True},
         condition=Condition.from_status({"full": True}),
