@@ -8,7 +8,7 @@ parts:
   comparison    the following parts, each with the nodes and clients of either version:
     faults        failed requests, lost leases, latency, recovery time, late events and new connections of each client
     fleets        the like, for 50 clients with authentication in a leader kill and a rolling restart
-    spike         successful puts, lost leases and recovery time, when Go clients offer four times the best rate
+    spike         successful puts, lost leases and recovery time, when Go clients offer five times the best rate
     heavy-user    a light user's failed requests, lost leases and slowest request, beside one heavy user
     steady        each client's median latency, and the nodes' CPU time and memory under a steady load
     costs         Python calls, messages and wake-ups per put, get, event and idle client

@@ -1,12 +1,13 @@
 """A light client beside a spike of etcd's Go clients, and beside one heavy user.
 
 Both loads saturate the machine, so the versions take turns. A release may collapse under them, and any figure would
-then pass. A lease that the checkout loses is therefore a violation, whatever the release has lost.
+then pass. A collapse of the checkout is therefore a violation, whatever the release has done.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -26,23 +27,27 @@ from tests.release_check.verdict import Figure, Round, Tolerance
 from tests.support.compatibility.release import CHECKOUT, Release
 
 SPIKE, HEAVY_USER = "spike", "heavy-user"
-LOST_LEASES = "lost leases"
-GO_SPIKE = Spike(client_count=6, millicores=100, factor=4, duration_s=12)
+LOST_LEASES, FAILED_REQUESTS, SHORTFALL = "lost leases", "failed requests", "% below the best rate"
+COLLAPSE_LIMITS = {LOST_LEASES: 0, FAILED_REQUESTS: 0, SHORTFALL: 75}
+"""A higher value is a collapse."""
+GO_SPIKE = Spike(client_count=6, millicores=100, factor=5, duration_s=12)
 SPIKE_FIGURES = {
-    "missing_percent": ("% below the best rate", Tolerance(1, 15)),
+    "missing_percent": (SHORTFALL, Tolerance(1, 15)),
     "lost_leases": (LOST_LEASES, Tolerance()),
     "light_failures": ("failed light puts", Tolerance()),
     "recovery_s": ("recovery s", Tolerance(1.1, 1)),
 }
 HEAVY_CASES = ("txn-range", "lease-keys", "one-client-large-puts")
-HEAVY_PLAN = Plan(duration_s=3, timeout_s=TIMEOUT_S)
+HEAVY_PLAN = Plan(duration_s=TIMEOUT_S + 1, timeout_s=TIMEOUT_S)
+"""A case outlasts the light user's leases."""
 
 
 def measure_heavy_clients(release: Release, name: str, *, needs_release: bool) -> Round:
     """One round of a case."""
     old = _measure_version(name, release) if needs_release else None
     new = _measure_version(name, CHECKOUT)
-    return Round(name, old, new, has_violation=any(figure.value for figure in new if figure.name == LOST_LEASES))
+    has_collapsed = any(figure.value > COLLAPSE_LIMITS.get(figure.name, math.inf) for figure in new)
+    return Round(name, old, new, has_violation=has_collapsed)
 
 
 def _measure_version(name: str, version: Release) -> list[Figure]:
@@ -78,7 +83,7 @@ async def _run_heavy_cases(nodes: Nodes) -> list[Figure]:
     async for result in run_cases(nodes, [cases.CASES[name] for name in HEAVY_CASES], HEAVY_PLAN):
         case, light = f"{HEAVY_USER}: {result.name}", result.light
         figures += [
-            Figure(case, "light", "failed requests", light.failures.total(), Tolerance()),
+            Figure(case, "light", FAILED_REQUESTS, light.failures.total(), Tolerance()),
             Figure(case, "light", LOST_LEASES, light.lost_lease_count, Tolerance()),
             Figure(case, "light", "slowest request s", light.slowest_s, Tolerance(1.25, 0.5)),
         ]
