@@ -180,7 +180,7 @@ class ConsensusStatus(_SharedStatus, total=False):
         "Number of further voters that the cluster can lose, or -1 if this node sees no healthy quorum. "
         "Absent while it is unknown.",
     ]
-    """It is unknown while a voter runs 0.6.0 or earlier."""
+    """That is the case while a voter runs 0.6.0 or earlier."""
     healthy_voter_ids: Sequence[int]
     """The voters that `spare_voters` counts: they persist entries, have caught up, and all reach each other."""
     stoppable_node_ids: Sequence[int]
