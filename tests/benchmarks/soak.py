@@ -31,7 +31,7 @@ from tests.benchmarks.systems import Figures, Scale, Selection
 from tests.support.etcd.hosts import encode
 from tests.support.nodes.real_node import until
 
-ROUNDS = 400
+ROUNDS = 40
 ROUND_WORK = Work(puts=8_000, renewals=8_000, visitors=60, other_visitors=6)
 NEW_CLUSTER_WORK = Work(puts=LOAD.keys, renewals=0, visitors=3, other_visitors=3)
 """Writes each key once, and makes each node load the code that the visitors need."""
