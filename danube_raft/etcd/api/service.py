@@ -214,6 +214,7 @@ class Execution:
     slot: StartedCall | None = None
     """Its place in a window, which it leaves before it waits for anything but the node's capacity."""
     _turn: Turn | None = None
+    _has_waited_for_cpu: bool = False
     _is_cleaning_up: bool = False
     _is_cancelled: bool = False
     """Whether the client has cancelled or disconnected."""
@@ -277,7 +278,8 @@ class Execution:
         else:
             if isinstance(node_request, NodeRequest):
                 self._retryable_request = node_request
-                self._send(node_request, self.step)
+                if not (self._client.link.cpu_turns.followers_by_connection and self._try_follow(node_request)):
+                    self._send(node_request, self.step)
             elif isinstance(node_request, TakeTurn):
                 self._take_turn(node_request)
             else:
@@ -314,9 +316,22 @@ class Execution:
         return find_holder(self._client.user, assign_client_id(self._exchange.connection))
 
     def _wait_for_cpu(self, turn_request: TakeCpuTurn) -> None:
+        assert self._exchange is not None
+        self._has_waited_for_cpu = True
         if self.slot is not None:
             self.slot.queue.record_later_wait()
-        self._client.link.cpu_turns.add(self._find_user(), partial(self._resume_with_cpu, turn_request))
+        task = partial(self._resume_with_cpu, turn_request)
+        self._client.link.cpu_turns.add(self._find_user(), self._exchange.connection, task)
+
+    def _try_follow(self, node_request: NodeRequest) -> bool:
+        """Send a call's first request later, if it is a write that would overtake a transaction of its connection."""
+        if self.slot is None or self._request_id or self._has_waited_for_cpu or not _is_write(node_request):
+            return False
+        followers = self._client.link.cpu_turns.followers_by_connection.get(self.slot.exchange.connection)
+        if followers is None:
+            return False
+        followers.append(partial(self._send, node_request, self.step))
+        return True
 
     def _resume_with_cpu(self, turn_request: TakeCpuTurn) -> int:
         if self._is_cancelled:

@@ -529,6 +529,17 @@ def test_long_computations_of_many_connections_do_not_delay_a_small_call(port):
     assert light_call.ended_at < 10 / CAPACITY_PER_S
 
 
+def test_writes_of_a_connection_do_not_overtake_its_long_computations(port):
+    connection = Connection()
+    all_steps = [CPU_TURN, PUT], [PUT], [CPU_TURN, PUT], [CPU_TURN, PUT], [PUT], [PUT]
+    calls = [Call(port, steps, timeout_s=10, connection=connection) for steps in all_steps]
+    read = Call(port, [RANGE], timeout_s=10, connection=connection)
+    port.run_until(10)
+    assert set(count_outcomes(calls)) == {"ok"}
+    assert sorted([*calls, read], key=lambda call: call.ended_at) == [read, *calls]
+    assert port.link.cpu_turns.followers_by_connection == {}
+
+
 def test_long_computation_is_skipped_if_its_call_has_ended(port):
     calls = [Call(port, [CPU_TURN, RANGE], timeout_s=0.5) for _ in range(100)]
     port.run_until(10)

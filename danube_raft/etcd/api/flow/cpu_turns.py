@@ -5,6 +5,8 @@ iteration runs one such computation, and users share the CPU time by fair queuin
 one is followed by a pause (`node/pauses.py`). Its request costs the kv-server even more time, and the requests of all
 users wait behind it in one socket. The pause therefore grows with the number of such requests that the node has.
 
+The later writes of a connection *follow* its waiting task, because they must not overtake it. They take no turn.
+
 The replies have their own queue (`reply_queue.py`), so a call that has started never waits for the start of all others.
 """
 
@@ -14,7 +16,7 @@ import asyncio
 from collections.abc import Callable, Container, Hashable
 from dataclasses import dataclass
 from time import thread_time
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from danube_raft.node.fair_queue import FairQueue
 from danube_raft.node.pauses import PAUSE_FRACTION, Pauses
@@ -34,6 +36,13 @@ class TakeCpuTurn:
     """Returns a time in which the call cannot complete."""
 
 
+class _WaitingTask(NamedTuple):
+    user: Hashable
+    connection: object
+    task: Task
+    followers: list[Callable[[], None]]
+
+
 class CpuTurns:
     """Runs the tasks of each user in order."""
 
@@ -41,12 +50,16 @@ class CpuTurns:
         self.pauses = Pauses()
         self._pending_request_ids = pending_request_ids
         self._long_request_ids: list[int] = []
-        self._tasks: FairQueue[tuple[Hashable, Task]] = FairQueue()
+        self._tasks: FairQueue[_WaitingTask] = FairQueue()
+        self.followers_by_connection: dict[object, list[Callable[[], None]]] = {}
+        """What to call after the last waiting task of each connection."""
         self._next_turn: asyncio.Handle | None = None
 
-    def add(self, user: Hashable, task: Task) -> None:
+    def add(self, user: Hashable, connection: object, task: Task) -> None:
         """Call `task` in a later event-loop iteration."""
-        self._tasks.push(user, (user, task))
+        followers: list[Callable[[], None]] = []
+        self.followers_by_connection[connection] = followers
+        self._tasks.push(user, _WaitingTask(user, connection, task, followers))
         self._schedule_turn()
 
     def record_request(self, user: Hashable) -> None:
@@ -60,12 +73,15 @@ class CpuTurns:
 
     def _run_turn(self) -> None:
         loop = asyncio.get_running_loop()
-        user, task = self._tasks.peek()
+        user, connection, task, followers = self._tasks.peek()
         if self.pauses.must_wait(user, 1_000 * loop.time()):
             self._next_turn = loop.call_at((self.pauses.pause_ends_at + 1) / 1_000, self._run_turn)
             return
 
         self._tasks.pop()
+        if self.followers_by_connection.get(connection) is followers:
+            del self.followers_by_connection[connection]
+
         started_at = thread_time()
         request_id = 0
         try:
@@ -77,6 +93,8 @@ class CpuTurns:
                 self._start_pause(user, 1_000 * duration_s, request_id)
             self._next_turn = None
             self._schedule_turn()
+            for follow in followers:
+                follow()
 
     def _start_pause(self, user: Hashable, duration_ms: float, request_id: int) -> None:
         earlier_ids = [each for each in self._long_request_ids if each in self._pending_request_ids]
