@@ -20,12 +20,13 @@ Events are never skipped silently.
 - One call of `collect` sends a bounded number of bytes and scans a bounded number of past events. Watches that exceed
   the budget become unsynced, and the next call continues with them. It also visits a bounded number of groups, so the
   synced watches may lag. If they lag far when the history is compacted, those whose keys it affects fail.
+- A caller that holds watches back can *save* their frames before a compaction. `collect` returns those first.
 - Watches are local to a node and are not replicated. Nothing here modifies the history.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Hashable, Sequence
 from itertools import islice
 from typing import Final, NamedTuple, TypeAlias
@@ -76,6 +77,11 @@ MIN_WORK_UNITS_PER_CURSOR = 200
 LARGE_EVENT_BYTES = 4 << 20
 """An event is large above this size, which no event reaches under the default request limit."""
 MAX_LARGE_EVENT_BYTES_IN_FLIGHT = 64 << 20
+MAX_SAVED_BYTES = 32 << 20
+"""A saved frame counts once, because its receivers share it."""
+SAVED_BYTES_PER_RECEIVER = 64
+MAX_SAVING_ROUNDS = 8
+"""Each round is about the work of one call of `collect`, and other clients wait for all of them."""
 
 Cursor: TypeAlias = tuple[int, int]
 """(next revision, number of events of that revision that the watch has passed)"""
@@ -117,6 +123,16 @@ class _WatchGroup:
         self.pending_events: list[WireEvent] = []
 
 
+class _SavedFrame(NamedTuple):
+    """A frame that was packed before a compaction, and its receivers that have yet to get it."""
+
+    receivers: list[tuple[Hashable, _Watch]]
+    frame: bytes
+    event_count: int
+    """The mean of its round."""
+    size_bytes: int
+
+
 class Watches:
     """All watches of a node. The caller chooses the key of each watch."""
 
@@ -152,6 +168,12 @@ class Watches:
         """Bytes that this call of `collect` may still send."""
         self.large_event_bytes_in_flight: dict[Hashable, int] = {}
         """By watch: the size of the large event for which it has not returned the credit yet."""
+
+        self._saved_frames: deque[_SavedFrame] = deque()
+        self._saved_bytes = 0
+        self._is_saving = False
+        self._saved_progressed_ids: dict[Hashable, None] = {}
+        """The watches that have advanced while their frames were saved."""
 
         history.before_compaction = self.distribute_before_compaction
 
@@ -230,6 +252,10 @@ class Watches:
         if watch is None:
             return False
         self._end_large_event_turn(key)
+        self._saved_progressed_ids.pop(key, None)
+        if not self._watches:
+            self._saved_frames.clear()
+            self._saved_bytes = 0
 
         group = watch.group
         self._remove_from_group(key, watch)
@@ -267,6 +293,8 @@ class Watches:
         watch = self._watches.get(key)
         if watch is None:
             return None
+        if self._saved_frames:
+            return 0
         if watch.cursor is not None:
             return min(watch.cursor[_CURSOR_NEXT_REVISION] - 1, self._history.revision)
         pending_events = watch.group.pending_events
@@ -329,6 +357,9 @@ class Watches:
         `max_bytes` limits their total size, counted once per receiver. `max_events` limits the past events scanned.
         Call this after entries were applied, after credit was added, and after a watch was added.
         """
+        if self._saved_frames and not self._is_saving:
+            return self._collect_saved_frames(max_bytes)
+
         # Reserve half for unsynced watches, so that a steady stream of events for synced watches cannot starve them.
         self._byte_budget = max_bytes // 2
         if not self._is_sending_pending_events:
@@ -360,9 +391,60 @@ class Watches:
             self._catch_up_unsynced_watches(max_frame_bytes, max_events, output) or not self._is_fanout_complete()
         )
 
-        for key in output.compacted:
-            self.remove(key)
+        if not self._is_saving:
+            self.progressed_watch_ids += self._saved_progressed_ids
+            self._saved_progressed_ids.clear()
+            for key in output.compacted:
+                self.remove(key)
         return output._replace(has_more=has_more)
+
+    def save_before_compaction(self, revision: int, max_frame_bytes: int, max_events: int) -> None:
+        """Pack the frames that have credit, until no watch needs the events up to `revision` or a limit is reached."""
+        for _ in range(MAX_SAVING_ROUNDS):
+            if self._saved_bytes >= MAX_SAVED_BYTES or not self._has_unsent_events_up_to(revision):
+                return
+            self._is_saving = True
+            output = self.collect(max_frame_bytes, MAX_SAVED_BYTES - self._saved_bytes, max_events)
+            self._is_saving = False
+
+            for keys, frame in output.frames:
+                receivers = [(key, self._watches[key]) for key in keys]
+                event_count = self.packed_event_count // len(output.frames)
+                size_bytes = len(frame) + SAVED_BYTES_PER_RECEIVER * len(keys)
+                self._saved_frames.append(_SavedFrame(receivers, frame, event_count, size_bytes))
+                self._saved_bytes += size_bytes
+            self._saved_progressed_ids.update(dict.fromkeys(self.progressed_watch_ids))
+            # These must fail only after their saved frames, so a later call must find them again.
+            self._catch_up_queue.update({self._watches[key].group: None for key in output.compacted})
+
+    def _has_unsent_events_up_to(self, revision: int) -> bool:
+        """Whether a compaction would drop events that `collect` could send now."""
+        compaction_revision = self._history.compaction_revision
+        cursors = (cursor for group in self._catch_up_queue for cursor in group.unsynced_by_cursor)
+        return (
+            self._last_fanned_out_revision < revision
+            or any(event_revision(group.pending_events[0]) <= revision for group in self._pending_groups)
+            or any(compaction_revision < cursor[_CURSOR_NEXT_REVISION] <= revision for cursor in cursors)
+        )
+
+    def _collect_saved_frames(self, max_bytes: int) -> WatchOutput:
+        output = WatchOutput(frames=[], compacted=[], has_more=True)
+        self.progressed_watch_ids = []
+        self.packed_event_count = 0
+        while self._saved_frames and max_bytes > 0:
+            receivers, frame, event_count, size_bytes = self._saved_frames[0]
+            cost_bytes = max(len(frame), MIN_FRAME_COST_BYTES)
+            count = min(len(receivers), max(1, max_bytes // cost_bytes))
+            max_bytes -= count * cost_bytes
+            keys = tuple([key for key, watch in receivers[:count] if self._watches.get(key) is watch])
+            output.frames.append((keys, frame))
+
+            del receivers[:count]
+            if not receivers:
+                self._saved_frames.popleft()
+                self._saved_bytes -= size_bytes
+                self.packed_event_count += event_count
+        return output
 
     def distribute_before_compaction(self, revision: int) -> None:
         """Distribute the events up to `revision`, which are about to be dropped."""
@@ -488,7 +570,11 @@ class Watches:
         frame = pack_frame(events, has_more)
         self.packed_event_count += len(events)
         size = len(frame)
-        cost_bytes = size if size > MIN_FRAME_COST_BYTES else MIN_FRAME_COST_BYTES
+        if self._is_saving and not is_large:
+            self._byte_budget -= size
+            cost_bytes = SAVED_BYTES_PER_RECEIVER
+        else:
+            cost_bytes = size if size > MIN_FRAME_COST_BYTES else MIN_FRAME_COST_BYTES
         keys = keys[: max(1, self._byte_budget // cost_bytes)]
         if is_large:
             self.large_event_bytes_in_flight.update(dict.fromkeys(keys, size))

@@ -607,8 +607,9 @@ def test_backlog_at_a_compaction_fails_only_the_watches_of_its_keys(store, monke
     }
 
 
+@pytest.mark.parametrize("saves_frames", [False, True])
 @pytest.mark.parametrize("seed", range(30))
-def test_compactions_of_a_backlog_leave_no_gap_and_no_early_progress(store, monkeypatch, seed):
+def test_compactions_of_a_backlog_leave_no_gap_and_no_early_progress(store, monkeypatch, seed, saves_frames):
     random = Random(seed)
     monkeypatch.setattr(kv_watches, "MAX_GROUPS_PER_COLLECT", random.randint(1, 3))
     for name in "MAX_MATCHES_PER_FANOUT", "MAX_MATCHES_BEFORE_COMPACTION":
@@ -640,7 +641,15 @@ def test_compactions_of_a_backlog_leave_no_gap_and_no_early_progress(store, monk
         elif choice < 0.65:
             store.execute("delete_prefix", "/k")
         elif choice < 0.75:
-            history.compact(random.randint(history.compaction_revision, revision))
+            compaction_revision = random.randint(history.compaction_revision, revision)
+            if saves_frames and random.random() < 0.8:
+                store.watches.save_before_compaction(compaction_revision, random.choice((100, 10_000)), 1_000)
+            history.compact(compaction_revision)
+        elif choice < 0.77 and unsent:
+            key = random.choice(list(unsent))
+            store.watches.remove(key)
+            store.watches.add(key, prefixes[key], credit=CREDIT)
+            unsent[key] = []
         else:
             collect()
         new_events = history.events[history.event_position(revision + 1) :]
@@ -649,6 +658,16 @@ def test_compactions_of_a_backlog_leave_no_gap_and_no_early_progress(store, monk
             assert not events or store.watches.progress_revision(key) < events[0][0]
     assert not all(collect() for _ in range(1_000))
     assert not any(unsent.values())
+
+
+def test_saved_frames_are_bounded_and_the_other_watches_fail(store, monkeypatch):
+    monkeypatch.setattr(kv_watches, "MAX_SAVED_BYTES", 1_000)
+    for number in range(10):
+        store.watches.add(number, ("/k", f"/other{number}"), credit=CREDIT)
+    store.execute("put", "/k", bytes(600))
+    store.watches.save_before_compaction(store.machine.revision, 100, 1_000)
+    store.machine.history.compact(store.machine.revision)
+    assert [_summarize(events) for events in store.events().values()] == [[(0, "/k", 2)]] * 2 + [["compacted"]] * 8
 
 
 def test_stream_of_large_revisions_does_not_delay_other_events(store, monkeypatch):

@@ -4,6 +4,7 @@ import pytest
 
 from danube_raft.config import MIB
 from danube_raft.errors import NoSpace, Overloaded, Unauthenticated
+from danube_raft.kv import watches as kv_watches
 from danube_raft.node.handler import (
     CLIENTS,
     INTERNAL_CLIENTS,
@@ -328,3 +329,36 @@ def test_positions_wait_for_a_backlog_of_several_iterations(open_node):
     node.send_and_run("watch_positions", 2_000, (1_000,), envelope=RELAYED)
     positions = [reply[REPLY_RESULT] for _, reply in take_replies(node) if reply[REPLY_REQUEST_ID] == 2_000]
     assert positions == [(node.machine.revision,)]
+
+
+@pytest.mark.parametrize("put_count", [1, 20])
+def test_compaction_does_not_overtake_the_events_that_a_window_holds_back(open_node, monkeypatch, put_count):
+    node = open_node
+    monkeypatch.setattr(watch_lanes, "WINDOW_BYTES", 20_000)
+    open_watches(node, 1_000, "/k", envelope=RELAYED, client_id=1, serial=1)
+    node.commit(put(1, "/k"))
+    take_replies(node)
+    for index in range(2, put_count + 2):
+        node.commit(put(index, "/k", bytes(20_000 // put_count)))
+    node.commit(put(put_count + 2, "/other"), put(put_count + 3, "/other"))
+    node.machine.history.compact(node.machine.revision)
+    assert len({reply[REPLY_REQUEST_ID] for _, reply in take_replies(node)}) < 300
+
+    for _ in range(10):
+        node.advance(watch_lanes.WINDOW_TIMEOUT_MS)
+    replies = [reply for _, reply in take_replies(node)]
+    assert {reply[REPLY_STATUS] for reply in replies} == {0}
+    assert sum(len(reply[REPLY_RESULT + 1]) for reply in replies if is_event(reply)) == put_count * (1_000 - 128)
+
+
+def test_compaction_does_not_overtake_the_events_that_wait_for_the_next_iteration(open_node, monkeypatch):
+    node = open_node
+    monkeypatch.setattr(kv_watches, "MIN_FRAME_COST_BYTES", MIB)
+    open_watches(node, 100, "/k")
+    for index, key in enumerate(("/k", "/other", "/other"), 1):
+        node.machine.apply(put(index, key))
+    node.kv.watches.wake()
+    run_one_iteration(node)
+    node.machine.history.compact(node.machine.revision)
+    node.tick()
+    assert [is_event(reply) for _, reply in take_replies(node)] == [True] * 100

@@ -10,6 +10,8 @@ iteration. A lane may lag without holding back another. A watch stays in the lan
 The etcd process handles frames more slowly than the kv-server sends them, and the responses of all its clients wait
 behind them on one connection. Its watches of ranks 1 and 2 therefore have lanes of their own, each with a *window*:
 the lane sends a marker after its frames, and pauses while the etcd process has not returned enough markers.
+
+Before a compaction, a lane saves the frames that its window or its budget has held back.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from collections import deque
 from collections.abc import Hashable
 from typing import Final
 
-from danube_raft.config import MIB
+from danube_raft.config import MIB, Config
 from danube_raft.kv.history import History
 from danube_raft.kv.watches import Watches
 
@@ -90,7 +92,8 @@ class Lane:
 class Lanes:
     """All lanes of a node."""
 
-    def __init__(self, history: History) -> None:
+    def __init__(self, history: History, config: Config) -> None:
+        self._config = config
         highest_rank = len(RANK_BOUNDS)
         self.all = [Lane(history, number, has_window=number > highest_rank) for number in range(2 * highest_rank + 1)]
         self._counts_by_user: dict[Hashable, int] = {}
@@ -105,7 +108,12 @@ class Lanes:
 
     def _share_compaction_hook(self, history: History) -> None:
         def before_compaction(revision: int) -> None:
+            config = self._config
             for lane in self.all:
+                if lane.count and (lane.has_backlog or lane.is_held_back):
+                    lane.watches.save_before_compaction(
+                        revision, config.watch_frame_max_bytes, config.turn_work_max // 2
+                    )
                 lane.watches.distribute_before_compaction(revision)
 
         history.before_compaction = before_compaction

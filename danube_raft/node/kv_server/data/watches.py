@@ -128,7 +128,7 @@ class WatchService(Service):
         self._config = replica.config
         self._replies = replica.replies
         self.memory = memory
-        self._lanes = Lanes(replica.machine.history)
+        self._lanes = Lanes(replica.machine.history, replica.config)
         self._used_lanes: list[Lane] = []
         """The lanes that have watches."""
         self._etcd_process_identity = b""
