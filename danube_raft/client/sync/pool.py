@@ -14,7 +14,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from traceback import clear_frames
+from types import TracebackType
 from typing import Protocol
 
 from danube_raft.client.core.call import SERIAL_WINDOW_FULL_MESSAGE, Call
@@ -145,7 +145,7 @@ class Pool:
             return run_claimed(self._run, endpoints, op, args, timeout_ms, consistency, single_attempt, cluster_id)
         except DanubeRaftError as error:
             # The finished frames refer to the error. That cycle would keep a dropped client open.
-            clear_frames(error.__traceback__)
+            error.__traceback__ = _skip_client_frames(error.__traceback__)
             raise
 
     def _run(
@@ -323,3 +323,13 @@ class Pool:
             self.context.destroy()
         finally:
             self.lifecycle_lock.release()
+
+
+def _skip_client_frames(traceback: TracebackType | None) -> TracebackType | None:
+    """Return the part of a traceback that starts in the application, such as a signal handler, if there is one.
+
+    Clearing the frames instead would break error reporters that format each frame's arguments with `inspect`.
+    """
+    while traceback is not None and traceback.tb_frame.f_globals.get("__name__", "").startswith("danube_raft."):
+        traceback = traceback.tb_next
+    return traceback

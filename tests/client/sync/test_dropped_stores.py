@@ -2,10 +2,12 @@
 
 import _thread
 import gc
+import inspect
 import random
 import subprocess
 import sys
 import threading
+import traceback
 from functools import partial
 
 import psutil
@@ -57,6 +59,29 @@ def test_store_that_raised_an_error_is_closed(danube_node, manual_gc):
     except errors.FutureRevision:
         del store
     wait_until_closed(context)
+
+
+def format_calls(error):
+    """Format each frame's arguments, as error reporters do."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return [frame.f_code.co_name + inspect.formatargvalues(*inspect.getargvalues(frame)) for frame in frames]
+
+
+def test_frames_of_an_error_keep_their_arguments(danube_store):
+    with pytest.raises(errors.FutureRevision) as caught:
+        danube_store.get("/a", revision=1 << 40)
+    assert any("'/a'" in call for call in format_calls(caught.value))
+
+
+def test_error_keeps_the_frames_of_code_that_interrupts_a_request(danube_store, monkeypatch):
+    def handler(*arguments):
+        raise errors.Rejected("from the application")
+
+    danube_store.get("/a")
+    monkeypatch.setattr("danube_raft.client.sync.channel.Channel.run", handler)
+    with pytest.raises(errors.Rejected) as caught:
+        danube_store.get("/a")
+    assert format_calls(caught.value)[-1].startswith("handler(*arguments=")
 
 
 class Owner:
