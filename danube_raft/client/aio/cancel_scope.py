@@ -81,10 +81,14 @@ class CancelScope:
 
 
 class _CancelObserver:
-    """Stands in for the method `cancel` of one task while that task is in a scope, and passes every call on."""
+    """Stands in for the method `cancel` of one task while that task is in a scope, and passes every call on.
+
+    It equals the method and has its attributes, because the application may keep `task.cancel` in a list of callbacks.
+    """
 
     def __init__(self, task: asyncio.Task[Any]) -> None:
         self._task = task
+        self._method = task.cancel
         self._scopes: list[CancelScope] = []
 
     @classmethod
@@ -93,10 +97,10 @@ class _CancelObserver:
         method: object = task.cancel
         if isinstance(method, cls):
             observer = method
-        elif getattr(method, "__self__", None) is task:
+        elif method == type(task).cancel.__get__(task):
             observer = cls(task)
             try:
-                task.cancel = observer
+                task.cancel = observer  # type: ignore[method-assign]  # only for this task
             except AttributeError:  # a class of tasks with `__slots__`
                 return None
         else:  # another library stands in for the method
@@ -115,7 +119,17 @@ class _CancelObserver:
             is_stale = _is_exiting_task_group(sys._getframe(1), self._task)  # noqa: SLF001 -- it is documented
         for scope in self._scopes:
             scope.record_request(is_stale=is_stale)
-        return type(self._task).cancel(self._task, *arguments, **keywords)
+        return self._method(*arguments, **keywords)
+
+    def __eq__(self, other: object) -> bool:
+        return self._method == other
+
+    def __hash__(self) -> int:
+        return hash(self._method)
+
+    def __getattr__(self, name: str) -> object:
+        # `copy` looks up attributes of an object that has none yet.
+        return getattr(object.__getattribute__(self, "_method"), name)
 
 
 def _is_exiting_task_group(caller: FrameType, task: asyncio.Task[Any]) -> bool:

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from types import MethodType
 
 import pytest
 
@@ -209,6 +210,26 @@ async def test_task_is_unchanged_after_its_scopes():
     with CancelScope(), CancelScope():
         pass
     assert task.cancel.__self__ is task
+
+
+async def test_cancel_method_keeps_its_equality_and_attributes_in_a_scope():
+    task = asyncio.current_task()
+    callbacks = {task.cancel}
+    with CancelScope():
+        callbacks.remove(task.cancel)
+        callbacks.add(task.cancel)
+        assert task.cancel.__name__ == "cancel"
+    with CancelScope():
+        assert task.cancel in callbacks
+    assert task.cancel in callbacks
+
+
+async def test_scope_keeps_a_cancel_method_of_the_application():
+    task = asyncio.current_task()
+    task.cancel = method = MethodType(asyncio.Task.cancel, task)
+    with CancelScope():
+        assert task.cancel is method
+    assert task.cancel is method
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)], ids=["outer first", "inner first"])
