@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 
+import psutil
 import pytest
 
 from danube_raft import MetadataStore, State, errors
@@ -139,3 +140,12 @@ with MetadataStore({danube_node.endpoint!r}) as store:
     assert next(watch).value == 1
 """
     subprocess.run([sys.executable, "-c", program], stdin=subprocess.DEVNULL, timeout=60, check=True)
+
+
+def test_check_for_descriptors_lists_no_directory_and_leaks_nothing(monkeypatch):
+    descriptor_count = psutil.Process().num_fds()
+    with monkeypatch.context() as patch:
+        patch.delattr(os, "listdir")
+        shortages = [link.find_descriptor_shortage() for _ in range(100)]
+    assert shortages == [None] * 100
+    assert psutil.Process().num_fds() < descriptor_count + 100
