@@ -183,7 +183,8 @@ def _explain_missing_quorum(settings: Settings) -> str:
 
     timeout_ms = min(settings.timeout_ms, SURVEY_TIMEOUT_MS)
     with suppress(DanubeRaftError), replace(settings, timeout_ms=timeout_ms).store() as store:
-        return explain_missing_quorum(Surveyor(store, settings.endpoints, diagnostics=False).collect())
+        surveyor = Surveyor(store, settings.endpoints, diagnostics=False, skips_closed_ports=True)
+        return explain_missing_quorum(surveyor.collect())
     return ""
 
 

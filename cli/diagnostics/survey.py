@@ -275,9 +275,19 @@ class Surveyor:
     """Takes repeated surveys. It remembers the members, so it keeps working if the initial endpoints go down."""
 
     def __init__(
-        self, store: MetadataStore, endpoints: str, *, diagnostics: bool = True, keyring: Keyring | None = None
+        self,
+        store: MetadataStore,
+        endpoints: str,
+        *,
+        diagnostics: bool = True,
+        keyring: Keyring | None = None,
+        skips_closed_ports: bool = False,
     ) -> None:
-        """`keyring` has the access keys of `store`. Without it, an encrypted port at its limit appears hung."""
+        """`keyring` has the access keys of `store`. Without it, an encrypted port at its limit appears hung.
+
+        `skips_closed_ports` saves the timeout of a query, but misses a node that is just opening its port.
+        """
+        self._skips_closed_ports = skips_closed_ports
         self._keyring = keyring
         self._store = store
         self._endpoints = Endpoints.parse(endpoints).addresses
@@ -459,6 +469,9 @@ class Surveyor:
         return dict(zip(unique_endpoints, map_concurrently(self._query_node, unique_endpoints), strict=True))
 
     def _query_node(self, endpoint: str) -> SurveyedNode:
+        if self._skips_closed_ports and not is_unix_endpoint(endpoint) and (state := _test_port(endpoint)) != PORT_OPEN:
+            return SurveyedNode(endpoint, client_port_state=state)
+
         node = SurveyedNode(endpoint)
         error = self._fetch_reports(node)
         if not isinstance(error, NoConnection | Timeout) or is_unix_endpoint(endpoint):

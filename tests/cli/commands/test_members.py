@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from danube_raft import errors
+from danube_raft import MetadataStore, errors
 from danube_raft.client.core import operation
 from danube_raft.wire.client import ARGS
 from tests.support.client.fake_node import MEMBER, FakeNode
@@ -162,7 +162,16 @@ def test_remove_after_quorum_loss_names_recovery_last(run, tmp_path, monkeypatch
         for node in lost_nodes:
             node.kill_supervisor()
         cluster.until(lambda: cluster.await_status(survivor)["leader_id"] == 0, "the survivor to have no leader")
+        queried_endpoints = []
+        query_status = MetadataStore.status
+
+        def record_query(store, endpoint):
+            queried_endpoints.append(endpoint)
+            return query_status(store, endpoint)
+
+        monkeypatch.setattr(MetadataStore, "status", record_query)
         result = run("members", "remove", lost_nodes[0].raft_endpoint, "--timeout", "1s")
+    assert queried_endpoints == [survivor.endpoint], "a query of a closed port only delays the error"
     assert result.code == 4
     assert result.err.startswith("error: NoLeader: cannot change the membership without a quorum: 1 of 3 voters")
     assert (
