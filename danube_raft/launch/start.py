@@ -71,6 +71,7 @@ from danube_raft.node.system.syscall_filter import check_syscall_filter
 from danube_raft.node.system.unused_signals import ignore_unused_signals
 from danube_raft.node.transport.authenticator import check_libzmq
 from danube_raft.node.transport.client_port import resolve_listen_address
+from danube_raft.node.transport.first_start import FirstStart
 from danube_raft.node.transport.loop import Loop
 from danube_raft.node.transport.peers import bootstrap_endpoints
 from danube_raft.storage.auth_marker import AuthMarker
@@ -174,6 +175,19 @@ def locked_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
         data_dir.release()
 
 
+def _may_have_siblings(config: Config, data_dir: DataDir) -> bool:
+    return has_other_seeds(config) and bool(data_dir.read_undecided_restore().backup_id)
+
+
+@contextmanager
+def open_first_start(config: Config, data_dir: DataDir, member_urls: MemberUrls = ()) -> Iterator[FirstStart]:
+    """Open the Raft port and probe the seeds, if the node is restored and has not served yet. Raises Fatal."""
+    with closing(FirstStart()) as first_start:
+        if _may_have_siblings(config, data_dir):
+            first_start.open(config, member_urls)
+        yield first_start
+
+
 @contextmanager
 def provide_cluster_keys(
     config: Config,
@@ -184,6 +198,7 @@ def provide_cluster_keys(
     known_keys: tuple[ClusterKey, ...],
     list_recipients: Callable[[], KeyRecipients | None],
     view: NodeView | None = None,
+    first_start: FirstStart | None = None,
 ) -> Iterator[tuple[ClusterKey, ...] | None]:
     """Yield the node's cluster keys, or None if one of `stop_descriptors` became readable first. Raises Fatal.
 
@@ -212,7 +227,14 @@ def provide_cluster_keys(
         status_view.wait_reason = lambda: reason
 
     sender = start_key_delivery(
-        config, data_dir, stop_descriptors, list_recipients, show_wait_reason, member_urls, optional_node_count
+        config,
+        data_dir,
+        stop_descriptors,
+        list_recipients,
+        show_wait_reason,
+        member_urls,
+        optional_node_count,
+        first_start,
     )
     if sender is None:
         yield None
@@ -229,6 +251,7 @@ def ensure_cluster(
     view: NodeView | None = None,
     cluster_keys: tuple[ClusterKey, ...] = (),
     member_urls: MemberUrls = (),
+    first_start: FirstStart | None = None,
 ) -> bool:
     """Wait until the node belongs to a cluster. False if one of `stop_descriptors` became readable or closed first.
 
@@ -241,17 +264,21 @@ def ensure_cluster(
     for warning in unknown_variable_warnings(os.environ):
         log.warning("%s", warning)
 
-    def run_phase(handler_class: type[Bootstrap | RestoredBootstrap]) -> bool:
-        handler = handler_class(config, data_dir, secrets.randbelow, wall_clock_ms, member_urls)
+    first_start = first_start or FirstStart()
+    handler_arguments = (config, data_dir, secrets.randbelow, wall_clock_ms, member_urls)
+
+    def run_phase(handler: Bootstrap | RestoredBootstrap) -> bool:
         if view is not None:
             view.wait_reason = lambda: handler.wait_reason
-        with bootstrap_endpoints(config, read_node_keys(cluster_keys, data_dir), member_urls) as endpoints:
+        node_keys = read_node_keys(cluster_keys, data_dir)
+        with bootstrap_endpoints(config, node_keys, member_urls, first_start.listeners) as endpoints:
             Loop(handler, endpoints, config, stop_descriptors).run()
         return handler.done
 
+    if identity.cluster_id and _may_have_siblings(config, data_dir):
+        return run_phase(RestoredBootstrap(*handler_arguments, first_start.read_seed_port))
     if identity.cluster_id:
-        may_have_siblings = has_other_seeds(config) and data_dir.read_undecided_restore().backup_id
-        return run_phase(RestoredBootstrap) if may_have_siblings else True
+        return True
     check_can_start_empty(config)
     if not has_other_seeds(config) and not is_on_this_host(config.raft_address):
         log.info(
@@ -260,7 +287,7 @@ def ensure_cluster(
         )
 
     if config.seed_nodes:
-        return run_phase(Bootstrap)
+        return run_phase(Bootstrap(*handler_arguments))
 
     bootstrap_record = data_dir.read_bootstrap_record()
     if bootstrap_record is not None:
@@ -434,6 +461,7 @@ def serve(
         os.chdir(config.data_dir)
 
         running.enter_context(serve_health(config, view))
+        first_start = running.enter_context(open_first_start(config, data_dir, member_urls))
         keys = running.enter_context(
             provide_cluster_keys(
                 config,
@@ -444,16 +472,18 @@ def serve(
                 known_keys=known_keys,
                 list_recipients=lambda: view.key_recipients,
                 view=view,
+                first_start=first_start,
             )
         )
-        if keys is None or not ensure_cluster(config, data_dir, stop_descriptors, view, keys, member_urls):
+        if keys is None or not ensure_cluster(config, data_dir, stop_descriptors, view, keys, member_urls, first_start):
             return stop_request.exit_code
 
         before_cluster.close()
         if data_dir.path != Path(config.data_dir):
             ConvertedDir(config.data_dir, config.etcd_wal_dir).fence_store()
         running.enter_context(schedule_backups(config, view))
-        Supervisor(config, data_dir, stop_descriptors, view, keys, is_embedded, systemd, fork_server).run()
+        listeners = first_start.hand_over()
+        Supervisor(config, data_dir, stop_descriptors, view, keys, is_embedded, systemd, fork_server, listeners).run()
         # A launcher also stops a node that never becomes ready, and such a loop must raise an alert.
         if view.has_served:
             data_dir.record_planned_stop(view.identity.node_id, view.identity.boot_epoch)

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import os
 import random
+import socket
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -105,11 +107,13 @@ def build_handler(
         from danube_raft.node.transport.peer_query import QuerySocket  # noqa: PLC0415
         from danube_raft.node.transport.peers import PeerLinks, PeerPort  # noqa: PLC0415
 
-        consensus = Consensus(boot, random.SystemRandom(), wall_clock_ms, counters)
         keys = boot.keys
-        if keys is not None:
-            endpoints[AUTHENTICATOR] = Authenticator(port_context, counters, consensus.is_known_key)
-        endpoints[PEERS] = PeerPort(port_context, boot.config, counters, keys)
+        with ExitStack() as exit_stack:
+            listeners = [exit_stack.enter_context(socket.socket(fileno=fd)) for fd in boot.raft_port_fds]
+            consensus = Consensus(boot, random.SystemRandom(), wall_clock_ms, counters)
+            if keys is not None:
+                endpoints[AUTHENTICATOR] = Authenticator(port_context, counters, consensus.is_known_key)
+            endpoints[PEERS] = PeerPort(port_context, boot.config, counters, keys, listeners)
         links = PeerLinks(context, counters, keys)
         endpoints[LINKS] = links
         cluster_keys = keys.cluster if keys else ()

@@ -51,6 +51,8 @@ class Boot(NamedTuple):
     """The directory of the sockets between the processes."""
     drop_counter_fd: int | None = None
     """The inherited eventfd that counts dropped log lines (`system/output.py`)."""
+    raft_port_fds: tuple[int, ...] = ()
+    """The listening sockets of a Raft port that is already open (`transport/first_start.py`). Consensus owns them."""
 
     def to_request(self) -> str:
         """Encode for a child process."""

@@ -12,6 +12,7 @@ Three edges lead to other nodes: "peers" receives from them (and replies to thei
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from danube_raft.config import NEVER
@@ -235,6 +236,14 @@ class NotRaftPort(NamedTuple):
     """The listener at this address is not a Raft port."""
 
     address: str
+
+
+class SeedPort(Enum):
+    """What TCP connections to a seed have shown (`transport/first_start.py`)."""
+
+    DOWN = auto()
+    STARTING = auto()
+    UNKNOWN = auto()
 
 
 class SendFailed(NamedTuple):

@@ -1,18 +1,21 @@
 """Real nodes that are all restored from one backup. tests/simulator/test_restores.py draws orders and faults."""
 
 import contextlib
+import signal
+import socket
 from functools import partial
 from itertools import permutations
 
 import pytest
 
-from danube_raft import MetadataStore
+from danube_raft import MetadataStore, Node
 from danube_raft.errors import ClusterReplaced, DanubeRaftError
+from danube_raft.node.bootstrap.restored import REPLY_WAIT_MS
 from danube_raft.storage.cluster_key_file import save_delivered_keys
 from danube_raft.wire.credentials import ClusterKey
 from tests.support.credentials.peer_ca import PeerCa
 from tests.support.etcd.hosts import DANUBE_RAFT, Hosts, encode
-from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_cluster import RealCluster, hold_for
 from tests.support.nodes.real_node import START_S, RealNode, until
 from tests.support.stepped.stepped_kv import machine_after, members, plant_snapshot, put
 
@@ -94,6 +97,56 @@ def test_restored_nodes_form_one_cluster(tmp_path, protection, order):
         cluster.kill_everything()
         cluster.restart(*cluster.nodes)
         await_one_cluster(cluster, cluster.nodes)
+
+
+def is_listening(node):
+    host, port = node.raft_endpoint.split(":")
+    with contextlib.suppress(ConnectionRefusedError), socket.create_connection((host, int(port)), START_S):
+        return True
+    return False
+
+
+@pytest.mark.parametrize("protection", ["none", "certificates"])
+def test_node_waits_for_a_sibling_that_starts_its_processes_slowly(tmp_path, protection):
+    backup = plant_backup(tmp_path / "saved")
+    with new_cluster(tmp_path, protection, nodes=2) as cluster:
+        slow, other = cluster.nodes
+        for node in cluster.nodes:
+            restore(node, backup)
+        slow.spawn()
+        slow.signal(signal.SIGSTOP, "fork-server")
+        cluster.until(lambda: slow.count_in_log("this node serves it"), "the decision of the first node")
+        assert is_listening(slow)
+
+        other.spawn()
+        cluster.until(lambda: is_listening(other), "the port of the second node")
+        hold_for(1.5 * REPLY_WAIT_MS / 1_000)
+        slow.resume()
+        await_one_cluster(cluster, [node.await_ready() for node in cluster.nodes])
+        assert not other.count_in_log("this node serves it")
+
+
+@pytest.mark.parametrize("protection", ["none", "certificates"])
+def test_restore_does_not_wait_for_seeds_that_are_down_or_empty(tmp_path, monkeypatch, protection):
+    for name in (
+        "bootstrap.restored.REPLY_WAIT_MS",
+        "key_delivery.restored.REPLY_WAIT_S",
+        "transport.first_start.CONNECT_TIMEOUT_S",
+    ):
+        monkeypatch.setattr(f"danube_raft.node.{name}", 1_000 * START_S)
+    with new_cluster(tmp_path, protection) as cluster:
+        node, empty, _ = cluster.nodes
+        restore(node, plant_backup(tmp_path / "saved"))
+        del empty.environment["DANUBE_RAFT_EXPECT_DATA"]
+        empty.spawn()
+        cluster.until(lambda: is_listening(empty), "the port of the empty node")
+
+        variables = {name.lower().removeprefix("danube_raft_"): value for name, value in node.environment.items()}
+        settings = {name: value for name, value in variables.items() if name.startswith("raft_")}
+        settings |= {"raft_listen": node.raft_endpoint, "seed_nodes": [each.raft_endpoint for each in cluster.nodes]}
+        with Node(data_dir=str(node.data_dir), client_listen="local", threads=True, **settings):
+            assert call(cluster, node, lambda store: store.get("/a")).raw == b"1"
+        assert not is_listening(node)
 
 
 def test_key_of_an_interrupted_first_start_gives_way(tmp_path):

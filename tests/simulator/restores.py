@@ -1,6 +1,7 @@
 """Hosts that were restored from backups, in virtual time: their first start, and then the real handlers of a node.
 
-Between the two, a host's port is closed for a drawn time, as it is while the supervisor starts the processes.
+Between the two, a host's port is silent for a drawn time, as it is while the supervisor starts the processes. The port
+of a stopped host is silent too, or else refuses connections.
 """
 
 import random
@@ -9,7 +10,7 @@ from contextlib import suppress
 from danube_raft.config import Config
 from danube_raft.errors import ClusterReplaced
 from danube_raft.node.bootstrap.restored import REPLY_WAIT_MS, RestoredBootstrap
-from danube_raft.node.handler import PEERS, SEED, SendFailed
+from danube_raft.node.handler import PEERS, SEED, SeedPort, SendFailed
 from danube_raft.wire import peer
 from danube_raft.wire.entry import VOTER, BootstrapRecord, Configuration, Member, pack_configuration
 from tests.simulator.memory_data_dir import MemoryDataDir
@@ -34,7 +35,9 @@ class UndecidedNode:
     def __init__(self, host):
         self.host, self.config, self.node_id = host, host.config, host.node_id
         self.now = host.world.now
-        self.handler = RestoredBootstrap(host.config, host.data_dir, host.world.random.randrange, lambda: 1)
+        self.handler = RestoredBootstrap(
+            host.config, host.data_dir, host.world.random.randrange, lambda: 1, (), self._read_seed_port
+        )
         self.handlers = {"bootstrap": self.handler}
         self.to_peers, self.queries, self.peer_replies, self._queue = [], [], [], []
 
@@ -43,6 +46,12 @@ class UndecidedNode:
 
     def queue_query_reply(self, item):
         self._queue.append((SEED + item.envelope[0].decode(), item))
+
+    def _read_seed_port(self, address):
+        world = self.host.world
+        hosts = [host for host in world.hosts if host.address == address]
+        is_down = all(not host.is_up and world.can_reach(self.node_id, host.node_id) for host in hosts)
+        return SeedPort.DOWN if world.has_refusals and is_down else SeedPort.UNKNOWN
 
     def step(self, _name):
         queue, self._queue = self._queue, []
@@ -152,8 +161,9 @@ class RestoredHost:
 
 
 class RestoreWorld(SteppedCluster):
-    def __init__(self, seed):
+    def __init__(self, seed, has_refusals=False):
         super().__init__([], 1_000)
+        self.has_refusals = has_refusals
         self.random = random.Random(seed)
         self.hosts, self.cut_links = [], set()
 

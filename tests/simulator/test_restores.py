@@ -13,8 +13,8 @@ SEEDS = (1, 2, 3)
 MEETING_MS = 2_500
 
 
-def restore_all(seed, sizes=(2, 3, 3, 5)):
-    world = RestoreWorld(seed)
+def restore_all(seed, sizes=(2, 3, 3, 5), has_refusals=False):
+    world = RestoreWorld(seed, has_refusals)
     numbers = range(1, 1 + world.random.choice(sizes))
     return world, [world.restore(number, numbers) for number in numbers]
 
@@ -25,13 +25,21 @@ def serve_alone(world, host):
 
 
 @pytest.mark.parametrize("seed", series(12, long=600))
-def test_exactly_one_recovery_serves_in_any_start_order(seed):
-    world, hosts = restore_all(seed)
+@pytest.mark.parametrize("has_refusals", [False, True], ids=["silent", "refusing"])
+def test_exactly_one_recovery_serves_in_any_start_order(seed, has_refusals):
+    world, hosts = restore_all(seed, has_refusals=has_refusals)
     for host in hosts:
         host.start()
         world.run_for(world.random.choice((0, 0, world.random.randrange(4_500), REPLY_WAIT_MS)))
     world.run_until(lambda: world.is_one_cluster(hosts))
     assert sum(host.has_served_own_recovery for host in hosts) == 1
+
+
+def test_node_does_not_wait_for_seeds_that_are_down():
+    world, (host, *_) = restore_all(1, has_refusals=True)
+    host.start()
+    world.settle()
+    assert host.boot_at is not None
 
 
 @pytest.mark.parametrize("delay_ms", range(REPLY_WAIT_MS - 100, REPLY_WAIT_MS + 50, 25))
@@ -45,8 +53,9 @@ def test_node_that_starts_as_another_decides_does_not_serve_too(seed, delay_ms):
 
 
 @pytest.mark.parametrize("seed", series([*range(8), 2047, 2144, 2293], long=400))
-def test_one_recovery_goes_on_after_partitions_and_crashes(seed):
-    world, hosts = restore_all(seed)
+@pytest.mark.parametrize("has_refusals", [False, True], ids=["silent", "refusing"])
+def test_one_recovery_goes_on_after_partitions_and_crashes(seed, has_refusals):
+    world, hosts = restore_all(seed, has_refusals=has_refusals)
     rng = world.random
     links = list(permutations([host.node_id for host in hosts], 2))
     for _ in range(3 * len(hosts)):

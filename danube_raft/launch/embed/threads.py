@@ -27,7 +27,7 @@ from danube_raft.errors import DanubeRaftError, Fatal, RaftStateLost
 from danube_raft.greenlets import is_patched
 from danube_raft.launch.embed.fork_guard import guard_against_forks
 from danube_raft.launch.embed.log_queue import LogQueue
-from danube_raft.launch.start import ensure_cluster, locked_data_dir, provide_cluster_keys
+from danube_raft.launch.start import ensure_cluster, locked_data_dir, open_first_start, provide_cluster_keys
 from danube_raft.launch.wiring import build_handler
 from danube_raft.node.boot import Boot, next_boot, read_cluster_keys
 from danube_raft.node.handler import KV, PROCESSES, SUPERVISOR
@@ -135,6 +135,7 @@ class ThreadBackend:
             with (
                 guard_against_forks(self._config),
                 locked_data_dir(self._config, inheritable=False) as data_dir,
+                open_first_start(self._config, data_dir) as first_start,
                 provide_cluster_keys(
                     self._config,
                     data_dir,
@@ -144,10 +145,15 @@ class ThreadBackend:
                     known_keys=cluster_keys,
                     list_recipients=lambda: self._view.key_recipients,
                     view=self._view,
+                    first_start=first_start,
                 ) as keys,
             ):
-                if keys is not None and ensure_cluster(self._config, data_dir, stop_descriptors, self._view, keys):
-                    self._serve(next_boot(self._config, data_dir, keys), log_queue)
+                if keys is not None and ensure_cluster(
+                    self._config, data_dir, stop_descriptors, self._view, keys, first_start=first_start
+                ):
+                    boot = next_boot(self._config, data_dir, keys)
+                    raft_port_fds = tuple(listener.detach() for listener in first_start.hand_over())
+                    self._serve(boot._replace(raft_port_fds=raft_port_fds), log_queue)
                     for error in self._errors:
                         if isinstance(error, RaftStateLost) and not data_dir.is_gone():
                             assign_new_id(self._config, data_dir, error.message)

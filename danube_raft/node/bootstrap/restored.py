@@ -12,9 +12,10 @@ Invariants:
 3. *A copy joins nothing.* A node joins only after that cluster has queried it, which shows that the cluster's seed
    address leads to this node, and not to another host with the same settings.
 
-A seed that is silent for `REPLY_WAIT_MS` counts as absent, because a restore on one host must not wait for the others.
-If that seed has served too, one of the two recoveries exits when they meet. A sibling that this restore is meant to
-replace does not count either: one that has lost its quorum, or one that `node recover` has found stopped on this host.
+A seed counts as absent if its port is closed, because a restore on one host must not wait for the others. So does a
+seed that is silent for `REPLY_WAIT_MS`, unless it seems to be starting (`transport/first_start.py`). If an absent seed
+has served too, one of the two recoveries exits when they meet. A sibling that this restore is meant to replace does not
+count either: one that has lost its quorum, or one that `node recover` has found stopped on this host.
 """
 
 from __future__ import annotations
@@ -27,14 +28,14 @@ from danube_raft.config import Config
 from danube_raft.config.peer_urls import MemberUrls, rows_with_several_urls
 from danube_raft.node.boot import Identity, pack_bootstrap_configuration, reply_to_prepare_init
 from danube_raft.node.bootstrap.seeds import Seed, Seeds
-from danube_raft.node.handler import PEERS, FromPeer, Handler, SendFailed, ToPeer
+from danube_raft.node.handler import PEERS, FromPeer, Handler, SeedPort, SendFailed, ToPeer
 from danube_raft.node.siblings import has_member_at, is_mutual_seed, is_replaced, may_have_removed
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import peer
 from danube_raft.wire.entry import VOTER, BootstrapRecord, Configuration, Member, unpack_configuration
 
 REPLY_WAIT_MS = 2_000
-"""How long a seed may take for its first reply. A running node's port is closed while it starts its processes."""
+"""How long a seed may take for its first reply, if the state of its port is unknown."""
 SIBLING_SILENCE_MS = 10_000
 """How long a sibling that has replied may be silent before it counts as absent."""
 ELECTION_WAIT_MS = 10_000
@@ -65,6 +66,7 @@ class RestoredBootstrap(Handler):
         random_below: Callable[[int], int],
         wall_clock_ms: Callable[[], int],
         member_urls: MemberUrls = (),
+        read_seed_port: Callable[[str], SeedPort] = lambda _: SeedPort.UNKNOWN,
     ) -> None:
         identity = data_dir.read_identity()
         self._configuration = data_dir.read_undecided_restore()
@@ -76,6 +78,7 @@ class RestoredBootstrap(Handler):
         """A human-readable description of what this node is waiting for."""
         self._data_dir = data_dir
         self._wall_clock_ms = wall_clock_ms
+        self._read_seed_port = read_seed_port
         self._identity = Identity(identity.node_id, identity.cluster_id, 0, identity.key)
         self._own_member = Member(identity.node_id, VOTER, config.raft_address, config.client_address, identity.key)
         self._seeds = Seeds(config.seed_nodes, self._own_member, member_urls=member_urls)
@@ -172,7 +175,7 @@ class RestoredBootstrap(Handler):
             if not has_yielded:
                 return f"waiting for {info.raft_addr}, which was restored from the same backup, to serve or to join"
 
-        if waited_ms < REPLY_WAIT_MS and any(seed.info is None for seed in self._seeds.others):
+        if any(self._may_still_reply(seed, waited_ms) for seed in self._seeds.others):
             return "querying the seed nodes for a cluster that was restored from the same backup"
         silent_addresses = [seed.address for seed in self._seeds.others if not seed.has_recent_reply(now)]
         log.info(
@@ -183,6 +186,12 @@ class RestoredBootstrap(Handler):
             else "",
         )
         return ""
+
+    def _may_still_reply(self, seed: Seed, waited_ms: int) -> bool:
+        if seed.info is not None:
+            return False
+        states = set(map(self._read_seed_port, seed.dial_addresses))
+        return SeedPort.STARTING in states or (SeedPort.UNKNOWN in states and waited_ms < REPLY_WAIT_MS)
 
     def _list_siblings(self, now: int) -> list[tuple[Seed, peer.NodeInfo]]:
         address = self._own_member.raft_addr

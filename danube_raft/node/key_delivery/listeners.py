@@ -21,11 +21,10 @@ from danube_raft.errors import ConfigInvalid
 from danube_raft.net import parse_host
 from danube_raft.node.key_delivery.channel import CONNECT_TIMEOUT_S, NotListening, connect
 from danube_raft.node.key_delivery.tls_stream import TlsStream
+from danube_raft.node.transport.first_start import ZMTP_SIGNATURE_AND_VERSION
 from danube_raft.wire.key_delivery import HTTP_ALPN_PROTOCOL
 
 _ZMTP_FIRST_BYTE = b"\xff"
-_ZMTP_SIGNATURE_AND_VERSION = _ZMTP_FIRST_BYTE + bytes(8) + b"\x7f\x03\n"
-"""The last byte is the minor version to ZeroMQ, and makes an HTTP server respond instead of waiting."""
 _ZMTP_MECHANISM = slice(12, 17)
 """Where a ZeroMQ greeting names its security mechanism (RFC 23)."""
 _ETCD_VERSION_REQUEST = b"GET /version HTTP/1.0\r\n\r\n"
@@ -59,7 +58,7 @@ class ListenerKind(Enum):
 
 def identify_listener(config: Config, address: str) -> ListenerKind | None:
     """Return what listens at `address`, or None if that is unknown. Blocks for a few seconds at most."""
-    greeting = _fetch(address, _ZMTP_SIGNATURE_AND_VERSION, _ZMTP_MECHANISM.stop)
+    greeting = _fetch(address, ZMTP_SIGNATURE_AND_VERSION, _ZMTP_MECHANISM.stop)
     if greeting.startswith(_ZMTP_FIRST_BYTE) and len(greeting) == _ZMTP_MECHANISM.stop:
         return ListenerKind.NODE_WITH_KEY if greeting[_ZMTP_MECHANISM] == b"CURVE" else ListenerKind.NODE_WITHOUT_KEY
     return ListenerKind.ETCD if is_etcd_running(config, address) else None

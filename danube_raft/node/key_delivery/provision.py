@@ -26,6 +26,7 @@ from danube_raft.node.key_delivery.log import log
 from danube_raft.node.key_delivery.receiver import await_cluster_keys
 from danube_raft.node.key_delivery.sender import KeySender
 from danube_raft.node.rejoin import read_newest_configuration
+from danube_raft.node.transport.first_start import FirstStart
 from danube_raft.storage.cluster_key_file import has_delivered_keys
 from danube_raft.storage.data_dir import DataDir, SavedIdentity
 from danube_raft.wire.entry import Member
@@ -40,6 +41,7 @@ def start_key_delivery(
     on_wait: Callable[[str], None],
     member_urls: MemberUrls = (),
     optional_node_count: int = 0,
+    first_start: FirstStart | None = None,
 ) -> KeySender | None:
     """Wait for the cluster key, and return its sender; None if one of `stop_descriptors` became readable first.
 
@@ -77,6 +79,7 @@ def start_key_delivery(
         optional_node_count=optional_node_count,
         backup_id=backup_id,
         on_wait=on_wait,
+        first_start=first_start,
     )
     if not keys:
         return None

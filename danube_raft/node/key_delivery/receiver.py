@@ -20,10 +20,8 @@ from functools import partial
 from pathlib import Path
 from typing import cast
 
-from danube_raft.config import Config, split_listen_address
+from danube_raft.config import Config
 from danube_raft.config.peer_urls import MemberUrls
-from danube_raft.errors import PortInUse
-from danube_raft.net import bind_tcp_socket
 from danube_raft.node.key_delivery.agreement import KeyAgreement
 from danube_raft.node.key_delivery.channel import (
     IO_TIMEOUT_S,
@@ -39,7 +37,7 @@ from danube_raft.node.key_delivery.listeners import identify_listener
 from danube_raft.node.key_delivery.log import log, new_limited_log
 from danube_raft.node.key_delivery.restored import await_sibling_key
 from danube_raft.node.system.clocks import monotonic_ms
-from danube_raft.node.transport.client_port import resolve_listen_address
+from danube_raft.node.transport.first_start import FirstStart, open_raft_listener
 from danube_raft.storage.cluster_key_file import read_delivered_keys, save_delivered_keys
 from danube_raft.wire.credentials import ClusterKey, parse_keys
 from danube_raft.wire.key_delivery import ConfirmNoKey, DeliverKey, DeliveryMessage, KeyWanted, TicketReply
@@ -63,6 +61,7 @@ def await_cluster_keys(
     optional_node_count: int = 0,
     backup_id: int = 0,
     on_wait: Callable[[str], None] = lambda _: None,
+    first_start: FirstStart | None = None,
 ) -> tuple[ClusterKey, ...]:
     """Return the keys in `directory`, after receiving or generating and then saving them if there are none.
 
@@ -87,15 +86,17 @@ def await_cluster_keys(
         optional_node_count,
         backup_id,
     )
-    receiver = _KeyReceiver(config, agreement, saved_keys)
+    first_start = first_start or FirstStart()
+    receiver = _KeyReceiver(config, agreement, saved_keys, first_start)
     wait_log = new_limited_log()
 
     with ExitStack() as exit_stack:
         selector = exit_stack.enter_context(selectors.PollSelector())
         for descriptor in stop_descriptors:
             selector.register(descriptor, selectors.EVENT_READ)
-        for address in config.raft_listen_addresses:
-            listener = exit_stack.enter_context(_listen(address))
+        for index, address in enumerate(config.raft_listen_addresses):
+            listener = first_start.listeners[index].dup() if first_start.listeners else open_raft_listener(address)
+            exit_stack.enter_context(listener)
             selector.register(listener, selectors.EVENT_READ, listener)
         exit_stack.callback(receiver.close)
         threading.Thread(target=receiver.run_attempts, name="key-generator", daemon=True).start()
@@ -115,25 +116,22 @@ def await_cluster_keys(
     return keys
 
 
-def _listen(address: str) -> socket.socket:
-    try:
-        listener = bind_tcp_socket(*split_listen_address("raft_listen", resolve_listen_address(address)))
-        listener.listen()
-    except OSError as error:
-        raise PortInUse(f"cannot listen on {address} (raft_listen): {error.strerror or error}") from None
-    listener.setblocking(False)
-    return listener
-
-
 class _KeyReceiver:
     """The threads that drive a `KeyAgreement`."""
 
-    def __init__(self, config: Config, agreement: KeyAgreement, saved_keys: tuple[ClusterKey, ...]) -> None:
+    def __init__(
+        self,
+        config: Config,
+        agreement: KeyAgreement,
+        saved_keys: tuple[ClusterKey, ...],
+        first_start: FirstStart,
+    ) -> None:
         self.agreement = agreement
         self.wait_reason = ""
         self.key_origin = "generated the cluster key"
         self._config = config
         self._saved_keys = saved_keys
+        self._first_start = first_start
         self._last_failure_time = 0.0
         self._lock = threading.Lock()
         self._is_closed = threading.Event()
@@ -226,7 +224,13 @@ class _KeyReceiver:
         if self.agreement.greeting.backup_id:
             self.wait_reason = "waiting for the cluster key: a seed node may have been restored from the same backup"
             fetch_greeting = partial(self._exchange, request=None)
-            await_sibling_key(self.agreement.greeting, fetch_greeting, lambda: self._last_failure_time, self._is_closed)
+            await_sibling_key(
+                self.agreement.greeting,
+                fetch_greeting,
+                lambda: self._last_failure_time,
+                self._first_start,
+                self._is_closed,
+            )
         if self._saved_keys:
             with self._lock:
                 self.agreement.keys = self.agreement.keys or self._saved_keys

@@ -17,7 +17,9 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import socket
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 from typing import cast
 
@@ -104,12 +106,15 @@ class Supervisor:
         embedded: bool = False,
         systemd: Systemd | None = None,
         fork_server: ForkServer | None = None,
+        raft_listeners: Sequence[socket.socket] = (),
     ) -> None:
         """`embedded` means that stdout is a pipe to the application that started the node (`launch/embed/`)."""
         self._config = config
         self._embedded = embedded
         self._systemd = systemd or Systemd()
         self._fork_server = fork_server or ForkServer()
+        self._raft_listeners = raft_listeners
+        """The sockets of a Raft port that is already open, until the first consensus process has inherited them."""
         self._sent_diagnostics: SupervisorDiagnostics = {}
         """The `view.diagnostics` last sent to the kv-server."""
         self._cluster_keys = cluster_keys
@@ -179,6 +184,7 @@ class Supervisor:
             self._stop_children_in_order()
             return 0
         finally:
+            self._close_raft_listeners()
             self._etcd_process.kill()
             self._kill_children()
             # An error may have left a socket open, which would block `term` forever.
@@ -263,14 +269,24 @@ class Supervisor:
             edge.close()
             raise errors.Fatal(f"cannot start the {name}: {error.strerror or error}") from None
         view = ProcessView(name, process.pid, watchdog_timeout_ms, monotonic_ms())
+        if name == CONSENSUS:
+            boot = boot._replace(raft_port_fds=tuple(listener.fileno() for listener in self._raft_listeners))
+            self._close_raft_listeners()
         send_request(process, boot.to_request())
         return Child(process, edge, view, lambda code: self._out_of_memory_detector.diagnose_exit(code, monotonic_ms()))
+
+    def _close_raft_listeners(self) -> None:
+        for listener in self._raft_listeners:
+            listener.close()
+        self._raft_listeners = ()
 
     def _spawn(self, name: str) -> ChildProcess:
         log_relay = self._view.log_relay
         inherited_fds: tuple[int, ...] = (self._data_dir.lock_fd,)
         if log_relay is not None:
             inherited_fds += (log_relay.drop_counter_fd,)
+        if name == CONSENSUS:
+            inherited_fds += tuple(listener.fileno() for listener in self._raft_listeners)
         return self._fork_server.start_child(
             CHILD_MODULE,
             name,

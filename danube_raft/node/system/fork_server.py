@@ -38,7 +38,8 @@ from danube_raft.process_stat import read_main_thread_cpu_ms
 RESPONSE_TIMEOUT_S = 15.0
 """How long the server may be idle, or may compute, without responding. Shorter than the systemd unit's watchdog."""
 MAX_REQUEST_BYTES = 1 << 16
-MAX_PASSED_FDS = 8
+MAX_PASSED_FDS = 253
+"""The limit of Linux. Consensus may inherit a socket for each address of `raft_listen`."""
 MAX_WAIT_STEP_S = 0.02
 _END_OF_RESPONSE = b"."
 

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from socket import SHUT_RDWR, SocketType
+from socket import socket as TcpSocket  # noqa: N812 -- `socket` means a ZeroMQ socket here
 from typing import Any
 
 import zmq
@@ -143,12 +144,12 @@ def resolve_listen_address(address: str) -> str:
     return next(iter(ipv4_first), address)
 
 
-def _bind(socket: zmq.Socket[bytes], address: str) -> None:
-    """Hand libzmq a listening socket. Raises OSError.
+def _bind(socket: zmq.Socket[bytes], address: str, open_listener: TcpSocket | None = None) -> None:
+    """Hand libzmq a listening socket, which is a duplicate of `open_listener` if that is given. Raises OSError.
 
     libzmq's own bind lists the network interfaces, and aborts the process if a sandbox denies netlink sockets.
     """
-    with bind_tcp_socket(*split_listen_address("", address)) as listener:
+    with open_listener.dup() if open_listener else bind_tcp_socket(*split_listen_address("", address)) as listener:
         listener.listen(socket.getsockopt(zmq.BACKLOG))  # type: ignore[arg-type]
         listener.setblocking(False)
         socket.setsockopt(zmq.USE_FD, listener.detach())
@@ -158,12 +159,12 @@ def _bind(socket: zmq.Socket[bytes], address: str) -> None:
         socket.setsockopt(zmq.USE_FD, -1)
 
 
-def listen(socket: zmq.Socket[bytes], address: str) -> str:
+def listen(socket: zmq.Socket[bytes], address: str, open_listener: TcpSocket | None = None) -> str:
     """Bind to a TCP address, which may contain a host name. Returns the endpoint for `rebind`. Raises PortInUse."""
     address = resolve_listen_address(address)
     dns_failure = describe_dns_failures([address])
     try:
-        _bind(socket, address)
+        _bind(socket, address, open_listener)
     except OSError as error:
         socket.close()
         raise PortInUse(

@@ -10,11 +10,13 @@ Every socket therefore has a small frame limit, and large messages travel in chu
 from __future__ import annotations
 
 import logging
+import socket
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import zip_longest
 from typing import Any
 
 import zmq
@@ -320,7 +322,9 @@ class PeerPort:
         config: Config,
         counters: Counter[str],
         keys: NodeKeys | None = None,
+        listeners: Sequence[socket.socket] = (),
     ) -> None:
+        """`listeners` are the sockets of a port that is already open (`first_start.py`). The caller closes them."""
         self.socket = context.socket(zmq.ROUTER)
         self._has_cluster_key = keys is not None
         require_authentication(self.socket, keys, PEER_PORT_LABEL)
@@ -331,7 +335,10 @@ class PeerPort:
         self._max_frames = MAX_FRAMES_PER_PEER_MESSAGE + config.peer_message_limit_bytes // peer.MAX_CHUNK_BYTES
         enable_keepalive(self.socket, KEEPALIVE_TIMEOUT_MS)
         self._counters = counters
-        self._endpoints = [listen(self.socket, address) for address in config.raft_listen_addresses]
+        self._endpoints = [
+            listen(self.socket, address, listener)
+            for address, listener in zip_longest(config.raft_listen_addresses, listeners)
+        ]
 
     def receive(self) -> Sequence[FromPeer] | None:
         """Receive one well-formed message. The handler checks whether it is meant for this node."""
@@ -470,7 +477,7 @@ class SeedLink:
 
 @contextmanager
 def bootstrap_endpoints(
-    config: Config, keys: NodeKeys | None = None, member_urls: MemberUrls = ()
+    config: Config, keys: NodeKeys | None = None, member_urls: MemberUrls = (), listeners: Sequence[socket.socket] = ()
 ) -> Iterator[dict[str, Endpoint]]:
     """Yield the endpoints of the bootstrap phase by edge: the Raft port, its authenticator, and links to the seeds.
 
@@ -483,7 +490,7 @@ def bootstrap_endpoints(
     try:
         if keys is not None:
             endpoints[AUTHENTICATOR] = Authenticator(context, counters, keys.joining_keys.__contains__)
-        endpoints[PEERS] = PeerPort(context, config, counters, keys)
+        endpoints[PEERS] = PeerPort(context, config, counters, keys, listeners)
         seeds = [seed for seed in config.seed_nodes if not is_same_address(seed, config.raft_address)]
         for address in dict.fromkeys(each for seed in seeds for each in list_dial_addresses(seed, member_urls)):
             endpoints[SEED + address] = SeedLink(context, address, config, counters, keys)
