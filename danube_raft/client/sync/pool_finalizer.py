@@ -18,7 +18,9 @@ import _thread
 import atexit
 import os
 import queue
+import signal
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple
 from weakref import ref
@@ -65,12 +67,29 @@ class PoolFinalizer:
         """Call this before a socket is opened. It is idempotent, and needs no lock or shield."""
         if not PoolFinalizer.is_exiting:
             _token_by_pool[ref(pool, _token_by_pool.pop)] = self._token
-            _connections_by_token[ref(self._token, _start_closing)] = _Connections(owner, context, self.connectors)
+            _connections_by_token[ref(self._token, _on_token_freed)] = _Connections(owner, context, self.connectors)
 
     def try_cancel(self) -> bool:
         """Leave the connections to the caller. Returns False if the pool is garbage, and a thread closes them."""
         _connections_by_token.pop(ref(self._token), None)
         return self._token_ref() is not None
+
+
+def _on_token_freed(token_ref: ref[_Token]) -> None:
+    try:
+        _start_closing(token_ref)
+    except KeyboardInterrupt:
+        if signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+            raise
+        # Python discards the exception of a callback, so a thread repeats the Ctrl-C once this one has returned.
+        _start_native_thread(os.kill, os.getpid(), signal.SIGINT)
+
+
+def _start_native_thread(function: Callable[..., object], *arguments: object) -> None:
+    start_new_thread = _thread.start_new_thread
+    if is_patched("_thread"):
+        start_new_thread = sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")
+    start_new_thread(function, arguments)
 
 
 def _start_closing(token_ref: ref[_Token]) -> None:
@@ -80,14 +99,10 @@ def _start_closing(token_ref: ref[_Token]) -> None:
     # A client that a `__del__` method has kept can become garbage again, and its token is then part of the garbage.
     connections.owner.closed = True
 
-    start_new_thread = _thread.start_new_thread
-    if is_patched("_thread"):
-        start_new_thread = sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")
-
     completion: Inbox[None] = new_native_inbox()
     _closing_threads[completion] = os.getpid()
     try:
-        start_new_thread(_close, (connections, completion))
+        _start_native_thread(_close, connections, completion)
     except RuntimeError:
         # The process has too many threads, or is running its exit handlers.
         del _closing_threads[completion]

@@ -240,3 +240,25 @@ endpoint = {node.endpoint!r}
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", program]
     result = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=False)
     assert (result.returncode, result.stderr) == (0, "")
+
+
+INTERRUPTED_FINALIZER = """
+import signal, sys, threading
+from danube_raft import MetadataStore
+from danube_raft.client.sync import pool_finalizer
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+pool_finalizer._start_closing = lambda _: signal.raise_signal(signal.SIGINT)
+try:
+    MetadataStore(sys.argv[1]).get("/a")
+    threading.Event().wait(30)
+except KeyboardInterrupt:
+    print("interrupted")
+"""
+
+
+@pytest.mark.slow
+def test_ctrl_c_while_a_store_is_dropped_reaches_the_program(node):
+    command = [sys.executable, "-c", INTERRUPTED_FINALIZER, node.endpoint]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=True)
+    assert (result.stdout, result.stderr) == ("interrupted\n", "")
