@@ -361,6 +361,17 @@ async def test_progress_query_of_many_watches_is_sent_in_batches(monkeypatch):
     assert take_ids_and_revisions(call) == [(-1, 5)]
 
 
+async def test_repeated_progress_query_sends_more_batches_at_once(monkeypatch):
+    monkeypatch.setattr(progress, "MAX_WATCH_POSITIONS", 1)
+    monkeypatch.setattr(progress, "MAX_BATCHES_IN_FLIGHT", 1)
+    call = call_with_watches(2)
+    call.send(progress_request={})
+    reply_with_positions(call, 5, 5)
+    call.link.watch_callbacks[1](events_frame(6))
+    reply_with_positions(call, 6, 6)
+    assert len(call.link.requests) == 2
+
+
 async def test_compacted_watch_is_freed_and_withholds_progress_until_cancelled():
     call = call_with_watches(2)
     compacted_watch = weakref.ref(call.link.watch_callbacks[1].__self__)

@@ -42,6 +42,7 @@ class _WatchProgressQuery:
         self._on_synced = on_synced
         self._on_done = on_done
         self._in_flight_count = 0
+        self._max_in_flight_count = 0
         self.unsent_batches: deque[tuple[bytes, list[RangeWatch]]] = deque()
 
     @property
@@ -49,8 +50,10 @@ class _WatchProgressQuery:
         """Whether a response is outstanding."""
         return self._in_flight_count > 0
 
-    def start(self, watches: Iterable[RangeWatch]) -> None:
+    def start(self, watches: Iterable[RangeWatch], attempt: int = 1) -> None:
         """Query the node. If it has none of the watches, nothing is called."""
+        # An event between two batches spoils the query, so a repetition sends more of them at once.
+        self._max_in_flight_count = attempt * MAX_BATCHES_IN_FLIGHT
         watches_by_user: defaultdict[bytes, list[RangeWatch]] = defaultdict(list)
         for watch in watches:
             if watch.node_watch_id:
@@ -62,7 +65,7 @@ class _WatchProgressQuery:
         self._send_batches()
 
     def _send_batches(self) -> None:
-        while self.unsent_batches and self._in_flight_count < MAX_BATCHES_IN_FLIGHT:
+        while self.unsent_batches and self._in_flight_count < self._max_in_flight_count:
             user, batch = self.unsent_batches.popleft()
             query = WatchPositionsOp(watches=tuple([watch.node_watch_id for watch in batch]))
             self._in_flight_count += 1
@@ -135,7 +138,7 @@ class ProgressNotifier:
             for watch in self._stream.watches_by_id.values()
             if watch.node_watch_id or watch.was_create_response_sent
         ]
-        self._on_demand_query.start(self._queried_watches)
+        self._on_demand_query.start(self._queried_watches, self._query_attempts)
 
     def _record_synced_watches(self, watches: list[RangeWatch], revision: int) -> None:
         self._synced_revisions.update(dict.fromkeys(watches, revision))
