@@ -28,8 +28,10 @@ from danube_raft.etcd.grpc.exchange import ignore
 from danube_raft.kv.watches import LARGE_EVENT_BYTES
 from danube_raft.wire.watch_operations import WatchCancelOp
 
-MAX_CANCELS_IN_FLIGHT: Final = 1_000
-"""The watches of a closed call are canceled in batches, because the requests of other clients wait behind them."""
+MAX_CANCELS_IN_FLIGHT: Final = 10_000
+"""The watches of a closed call are canceled in batches, because the requests of other clients wait behind them.
+
+A client that reconnects must not create watches faster than its old ones are canceled, or a full node refuses them."""
 MAX_QUEUED_RESPONSES: Final = 40_000
 """Create and cancel requests of one call that await their response, beyond one per watch. One more fails the call."""
 GO_CLIENT_HEADER: Final = "client-api-version"
