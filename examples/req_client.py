@@ -197,7 +197,8 @@ class Client:
         if not self._call_lock.acquire(blocking=False):
             raise RuntimeError("this Client is in use by another thread: give each thread its own Client")
         try:
-            return self._retry_until_done(op, args, wait_ms, consistency, time.monotonic() + limit_ms / 1_000)
+            limit_at = time.monotonic() + limit_ms / 1_000 if limit_ms < math.inf else math.inf
+            return self._retry_until_done(op, args, wait_ms, consistency, limit_at)
         finally:
             self._call_lock.release()
 
@@ -213,13 +214,18 @@ class Client:
 
     def watch(self, prefix: str, revision: int) -> Iterator[tuple[int, str, bytes | None]]:
         """Yield (PUT or DELETE, key, value) for each change after `revision`, without gaps or duplicates."""
-        for kind, (key, value, *_), *_ in self._poll_events(prefix, revision):
-            yield kind, key, value
+        while True:
+            # Each poll returns the revision after which the next continues, on whichever node.
+            events, revision = self._poll(prefix, revision)
+            for kind, (key, value, *_), *_ in events:
+                yield kind, key, value
 
     def watch_records(self, prefix: str, revision: int) -> Iterator[tuple[int, Record]]:
         """Like `watch`, but yield (PUT or DELETE, Record)."""
-        for kind, row, *_ in self._poll_events(prefix, revision):
-            yield kind, _parse_record(row)
+        while True:
+            events, revision = self._poll(prefix, revision)
+            for kind, row, *_ in events:
+                yield kind, _parse_record(row)
 
     def _read_pages(self, prefix: str) -> tuple[list[Any], int]:
         rows, token, revision, *_ = self.call("range", prefix)
@@ -228,12 +234,6 @@ class Client:
             page, token, revision, *_ = self.call("range", prefix, None, token)
             rows += page
         return rows, revision
-
-    def _poll_events(self, prefix: str, revision: int) -> Iterator[Any]:
-        while True:
-            # Each poll returns the revision after which the next continues, on whichever node.
-            events, revision = self._poll(prefix, revision)
-            yield from events
 
     def _leave_parent_process(self) -> None:
         """Replace what a forked process has inherited."""
@@ -597,7 +597,8 @@ class _Connection:
                 self._probe(timeout_ms)
             # A blocking send would never return if ZeroMQ has just given up the connection.
             self._socket.send(request, zmq.DONTWAIT)
-            self._await_response(timeout_ms)
+            if not self._poll_response(timeout_ms):
+                raise _NoResponse(SILENT)  # noqa: TRY301 -- the handler below closes the connection
             self._has_responded = True
             return _parse_response(self._socket.recv(zmq.DONTWAIT), request_id)
         except zmq.Again:
@@ -617,7 +618,8 @@ class _Connection:
         self._socket.send(_PROBE, zmq.DONTWAIT)
         if not self._poll_response(PROBE_MS):
             self._check_host()
-            self._await_response(timeout_ms - PROBE_MS)
+            if not self._poll_response(timeout_ms - PROBE_MS):
+                raise _NoResponse(SILENT)
         self._socket.recv(zmq.DONTWAIT)
 
     def _check_host(self) -> None:
@@ -632,20 +634,16 @@ class _Connection:
         if is_old:
             raise _StaleConnection
 
-    def _await_response(self, timeout_ms: int) -> None:
-        """Return once a response has arrived. Raises _NoResponse."""
-        if not self._poll_response(timeout_ms):
-            raise _NoResponse(SILENT)
-
     def _poll_response(self, timeout_ms: int) -> bool:
         """Return whether a response has arrived in time. Raises _NoResponse if the connection fails."""
         remaining_ms = timeout_ms
         step_ms = FIRST_CHECK_MS
-        while not self._poller.poll(_shorten_to_limit(step_ms, self._limit_at)):
+        has_limit = self._limit_at < math.inf
+        while not self._poller.poll(_shorten_to_limit(step_ms, self._limit_at) if has_limit else step_ms):
             if self.is_given_up():
                 raise _NoResponse(DISCONNECTED)
             remaining_ms -= step_ms
-            if remaining_ms <= 0 or time.monotonic() >= self._limit_at:
+            if remaining_ms <= 0 or (has_limit and time.monotonic() >= self._limit_at):
                 return False
             step_ms = min(remaining_ms, CHECK_INTERVAL_MS)
         return True
