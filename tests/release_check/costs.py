@@ -108,6 +108,7 @@ class _Measurement:
 
             cases = {command: self._count_each(client, partial(client.run, command)) for command in ("put", "get")}
             unwatched = self._count_each(client, put_watched_key)
+            client.run("put")  # The client's node has now applied those puts, so no watch reports one.
             for _ in range(WATCHERS):
                 client.run("watch")
             cases["event"] = _divide(_subtract(self._count_each(client, cause_events), unwatched), WATCHERS)
