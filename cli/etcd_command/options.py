@@ -21,6 +21,8 @@ from .flags import FLAGS, Flag
 
 VARIABLE_PREFIX = "ETCD_"
 CONFIG_FILE_VARIABLE = "ETCD_CONFIG_FILE"
+FLAGS_CHECKED_AFTER_PARSING = ("auto-compaction-mode", "log-format", "log-level")
+"""etcd checks only the last occurrence of these flags."""
 
 
 class FlagSyntaxError(Exception):
@@ -86,6 +88,7 @@ def parse_command_line(arguments: Sequence[str], problems: Problems | None = Non
     options = EtcdOptions()
     remaining = list(arguments)
     found = problems or Problems()
+    unchecked_texts: dict[str, str] = {}
     while remaining and remaining[0].startswith("-") and remaining[0] != "-":
         argument = remaining.pop(0)
         if argument == "--":
@@ -105,7 +108,13 @@ def parse_command_line(arguments: Sequence[str], problems: Problems | None = Non
         else:
             if not equals_sign:
                 text = "true" if flag.type.is_switch else remaining.pop(0)
-            options.assign(flag, text, f"--{name}", found)
+            if name in FLAGS_CHECKED_AFTER_PARSING:
+                unchecked_texts[name] = text
+            else:
+                options.assign(flag, text, f"--{name}", found)
+
+    for name, text in unchecked_texts.items():
+        options.assign(FLAGS[name], text, f"--{name}", found)
 
     # A flag whose value is missing takes the next flag as its value, and leaves the value of that flag behind.
     if found.messages and (problems is None or remaining):

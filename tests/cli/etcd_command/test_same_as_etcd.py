@@ -166,7 +166,7 @@ def is_accepted(arguments, environment):
 def test_random_flags_and_variables_are_accepted_as_by_etcd(tmp_path):
     (tmp_path / "file").touch()
     verdicts = set()
-    for seed in SEEDS:
+    for seed in (*SEEDS, 1799141196):  # That seed overrides an invalid value.
         rng = random.Random(seed)
         arguments, environment = [f"--data-dir={tmp_path}/file"], {"ETCD_SERVICE_PORT": "1", "ETCD_VERSION": "3"}
         for name in rng.choices(list(CONFIGURATIONS), k=rng.randint(1, 3)):
