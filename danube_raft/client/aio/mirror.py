@@ -46,6 +46,7 @@ from danube_raft.client.core.operation import empty_read
 from danube_raft.client.record import Event
 from danube_raft.client.state import State
 from danube_raft.errors import (
+    Compacted,
     DanubeRaftError,
     PermissionDenied,
     Rejected,
@@ -165,7 +166,11 @@ class AsyncConnection(AsyncManagedResource):
                     async with self._watch as watch:
                         # Another node may already have a new permission. If none has it, the next listing fails.
                         with suppress(*TRANSIENT_ERRORS, PermissionDenied, Unauthenticated):
-                            await self._consume_watch(watch)
+                            try:
+                                await self._consume_watch(watch)
+                            except Compacted:
+                                # A node has served the watch, so a pause would only let the mirror lag further.
+                                self._failed_watch_count = 0
                     self._failed_watch_count += 1
                     await self._back_off()
                 watch = await self._reopen_watch()
