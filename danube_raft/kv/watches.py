@@ -20,14 +20,16 @@ Events are never skipped silently.
 - One call of `collect` sends a bounded number of bytes and scans a bounded number of past events. Watches that exceed
   the budget become unsynced, and the next call continues with them. It also visits a bounded number of groups, so the
   synced watches may lag. If they lag far when the history is compacted, those whose keys it affects fail.
-- A caller that holds watches back can *save* their frames before a compaction. `collect` returns those first.
+- The caller can *save* the frames that a compaction would overtake. A watch gets no new frame and no progress until its
+  saved frames are sent, and loses them if it fails. They have a byte budget of their own, so no other watch waits.
 - Watches are local to a node and are not replicated. Nothing here modifies the history.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Hashable, Sequence
+from dataclasses import dataclass
 from itertools import islice
 from typing import Final, NamedTuple, TypeAlias
 
@@ -123,14 +125,16 @@ class _WatchGroup:
         self.pending_events: list[WireEvent] = []
 
 
-class _SavedFrame(NamedTuple):
-    """A frame that was packed before a compaction, and its receivers that have yet to get it."""
+@dataclass(eq=False, slots=True)
+class _SavedFrame:
+    """A frame that was packed before a compaction."""
 
-    receivers: list[tuple[Hashable, _Watch]]
+    sequence_number: int
     frame: bytes
     event_count: int
     """The mean of its round."""
-    size_bytes: int
+    receiver_count: int
+    """The receivers that have yet to get it."""
 
 
 class Watches:
@@ -169,11 +173,14 @@ class Watches:
         self.large_event_bytes_in_flight: dict[Hashable, int] = {}
         """By watch: the size of the large event for which it has not returned the credit yet."""
 
-        self._saved_frames: deque[_SavedFrame] = deque()
+        self._saved_frames: OrderedDict[Hashable, list[_SavedFrame]] = OrderedDict()
+        """By watch, in the order in which the watches are served. No list is empty."""
+        self._next_sequence_number = 0
         self._saved_bytes = 0
-        self._is_saving = False
+        self._saving_revision = 0
+        """While frames are being saved: the revision of the compaction. Otherwise 0."""
         self._saved_progressed_ids: dict[Hashable, None] = {}
-        """The watches that have advanced while their frames were saved."""
+        """The watches that have advanced while frames were saved, possibly without a frame."""
 
         history.before_compaction = self.distribute_before_compaction
 
@@ -253,9 +260,8 @@ class Watches:
             return False
         self._end_large_event_turn(key)
         self._saved_progressed_ids.pop(key, None)
-        if not self._watches:
-            self._saved_frames.clear()
-            self._saved_bytes = 0
+        for saved_frame in self._saved_frames.pop(key, ()):
+            self._release_saved_frame(saved_frame)
 
         group = watch.group
         self._remove_from_group(key, watch)
@@ -276,8 +282,11 @@ class Watches:
             watch.credit = min(watch.credit + added_bytes, max_bytes)
             if watch.credit > 0:
                 self._end_large_event_turn(key)
-            if watch.cursor is not None:
-                self._catch_up_queue[watch.group] = None
+            self._queue_if_unsynced(watch)
+
+    def _queue_if_unsynced(self, watch: _Watch) -> None:
+        if watch.cursor is not None:
+            self._catch_up_queue[watch.group] = None
 
     def expire_large_events(self) -> None:
         """Stop waiting for the credit of large events, so that a client that does not read cannot block the others."""
@@ -293,7 +302,7 @@ class Watches:
         watch = self._watches.get(key)
         if watch is None:
             return None
-        if self._saved_frames:
+        if key in self._saved_frames:
             return 0
         if watch.cursor is not None:
             return min(watch.cursor[_CURSOR_NEXT_REVISION] - 1, self._history.revision)
@@ -354,11 +363,15 @@ class Watches:
     ) -> WatchOutput:
         """Return the frames that can be sent now, about one per watch. The frames of each watch are in order.
 
-        `max_bytes` limits their total size, counted once per receiver. `max_events` limits the past events scanned.
+        `max_bytes` limits their total size, counted once per receiver, and separately that of the saved frames.
+        `max_events` limits the past events scanned.
         Call this after entries were applied, after credit was added, and after a watch was added.
         """
-        if self._saved_frames and not self._is_saving:
-            return self._collect_saved_frames(max_bytes)
+        output = WatchOutput(frames=[], compacted=[], has_more=False)
+        self.progressed_watch_ids = []
+        self.packed_event_count = 0
+        if self._saved_frames and not self._saving_revision:
+            self._send_saved_frames(max_bytes, output)
 
         # Reserve half for unsynced watches, so that a steady stream of events for synced watches cannot starve them.
         self._byte_budget = max_bytes // 2
@@ -371,8 +384,6 @@ class Watches:
             self._revision_at_last_fanout = history.revision
             self._distribute_events(event_budget, MAX_MATCHES_PER_FANOUT)
 
-        output = WatchOutput(frames=[], compacted=[], has_more=False)
-        self.packed_event_count = 0
         self._is_sending_pending_events = False
         if not self._distributed_event_offset:
             for group in list(islice(self._pending_groups, MAX_GROUPS_PER_COLLECT)):
@@ -391,31 +402,51 @@ class Watches:
             self._catch_up_unsynced_watches(max_frame_bytes, max_events, output) or not self._is_fanout_complete()
         )
 
-        if not self._is_saving:
+        if not self._saving_revision:
             self.progressed_watch_ids += self._saved_progressed_ids
             self._saved_progressed_ids.clear()
             for key in output.compacted:
                 self.remove(key)
-        return output._replace(has_more=has_more)
+        return output._replace(has_more=has_more or bool(self._saved_frames))
 
     def save_before_compaction(self, revision: int, max_frame_bytes: int, max_events: int) -> None:
         """Pack the frames that have credit, until no watch needs the events up to `revision` or a limit is reached."""
+        # A group stalls while its watches wait for their saved frames.
+        for key in self._saved_frames:
+            self._queue_if_unsynced(self._watches[key])
+        first_sequence_number = self._next_sequence_number
+
+        self._saving_revision = revision
         for _ in range(MAX_SAVING_ROUNDS):
             if self._saved_bytes >= MAX_SAVED_BYTES or not self._has_unsent_events_up_to(revision):
-                return
-            self._is_saving = True
+                break
             output = self.collect(max_frame_bytes, MAX_SAVED_BYTES - self._saved_bytes, max_events)
-            self._is_saving = False
-
             for keys, frame in output.frames:
-                receivers = [(key, self._watches[key]) for key in keys]
-                event_count = self.packed_event_count // len(output.frames)
-                size_bytes = len(frame) + SAVED_BYTES_PER_RECEIVER * len(keys)
-                self._saved_frames.append(_SavedFrame(receivers, frame, event_count, size_bytes))
-                self._saved_bytes += size_bytes
+                self._save_frame(keys, frame, self.packed_event_count // len(output.frames))
             self._saved_progressed_ids.update(dict.fromkeys(self.progressed_watch_ids))
-            # These must fail only after their saved frames, so a later call must find them again.
+            # The caller has yet to learn of these, so a later call of `collect` must find them again.
             self._catch_up_queue.update({self._watches[key].group: None for key in output.compacted})
+        self._saving_revision = 0
+
+        if self._next_sequence_number > first_sequence_number:
+            # The smallest backlog goes first. Under overload, equal shares would let all watches lag until all fail.
+            self._saved_frames = OrderedDict(
+                sorted(self._saved_frames.items(), key=lambda item: sum([len(saved.frame) for saved in item[1]]))
+            )
+
+    def _save_frame(self, keys: Sequence[Hashable], frame: bytes, event_count: int) -> None:
+        saved_frame = _SavedFrame(self._next_sequence_number, frame, event_count, len(keys))
+        self._next_sequence_number += 1
+        self._saved_bytes += len(frame) + SAVED_BYTES_PER_RECEIVER * len(keys)
+        for key in keys:
+            self._saved_frames.setdefault(key, []).append(saved_frame)
+
+    def _release_saved_frame(self, saved_frame: _SavedFrame) -> None:
+        """Free the memory that one receiver holds."""
+        saved_frame.receiver_count -= 1
+        self._saved_bytes -= SAVED_BYTES_PER_RECEIVER
+        if not saved_frame.receiver_count:
+            self._saved_bytes -= len(saved_frame.frame)
 
     def _has_unsent_events_up_to(self, revision: int) -> bool:
         """Whether a compaction would drop events that `collect` could send now."""
@@ -427,24 +458,29 @@ class Watches:
             or any(compaction_revision < cursor[_CURSOR_NEXT_REVISION] <= revision for cursor in cursors)
         )
 
-    def _collect_saved_frames(self, max_bytes: int) -> WatchOutput:
-        output = WatchOutput(frames=[], compacted=[], has_more=True)
-        self.progressed_watch_ids = []
-        self.packed_event_count = 0
+    def _send_saved_frames(self, max_bytes: int, output: WatchOutput) -> None:
+        receivers: dict[_SavedFrame, list[Hashable]] = {}
         while self._saved_frames and max_bytes > 0:
-            receivers, frame, event_count, size_bytes = self._saved_frames[0]
-            cost_bytes = max(len(frame), MIN_FRAME_COST_BYTES)
-            count = min(len(receivers), max(1, max_bytes // cost_bytes))
-            max_bytes -= count * cost_bytes
-            keys = tuple([key for key, watch in receivers[:count] if self._watches.get(key) is watch])
-            output.frames.append((keys, frame))
+            key, saved_frames = next(iter(self._saved_frames.items()))
+            saved_frame = saved_frames.pop(0)
+            receivers.setdefault(saved_frame, []).append(key)
+            max_bytes -= max(len(saved_frame.frame), MIN_FRAME_COST_BYTES)
+            self._release_saved_frame(saved_frame)
+            if not saved_frames:
+                del self._saved_frames[key]
+                self.progressed_watch_ids.append(key)
+                self._queue_if_unsynced(self._watches[key])
 
-            del receivers[:count]
-            if not receivers:
-                self._saved_frames.popleft()
-                self._saved_bytes -= size_bytes
-                self.packed_event_count += event_count
-        return output
+        for saved_frame in sorted(receivers, key=lambda saved: saved.sequence_number):
+            output.frames.append((tuple(receivers[saved_frame]), saved_frame.frame))
+            self.packed_event_count += saved_frame.event_count
+
+    def _list_ready_keys(self, watches: dict[Hashable, _Watch]) -> list[Hashable]:
+        """Return the watches for which a new frame may be packed. It must not overtake their saved frames."""
+        keys = [key for key, watch in watches.items() if watch.credit > 0]
+        if self._saved_frames and not self._saving_revision:
+            return [key for key in keys if key not in self._saved_frames]
+        return keys
 
     def distribute_before_compaction(self, revision: int) -> None:
         """Distribute the events up to `revision`, which are about to be dropped."""
@@ -545,7 +581,7 @@ class Watches:
             event_count -= 1
             has_more = event_revision(events[-1]) == event_revision(events[-2])
 
-        receivers = [key for key, watch in group.synced_watches.items() if watch.credit > 0 and self._byte_budget > 0]
+        receivers = self._list_ready_keys(group.synced_watches) if self._byte_budget > 0 else []
         if receivers:
             receivers = self._send_frame(receivers, events[:event_count], has_more, output)
 
@@ -570,7 +606,7 @@ class Watches:
         frame = pack_frame(events, has_more)
         self.packed_event_count += len(events)
         size = len(frame)
-        if self._is_saving and not is_large:
+        if self._saving_revision and not is_large:
             self._byte_budget -= size
             cost_bytes = SAVED_BYTES_PER_RECEIVER
         else:
@@ -598,7 +634,6 @@ class Watches:
     def _catch_up_unsynced_watches(self, max_bytes: int, work_budget: int, output: WatchOutput) -> bool:
         """Serve each queued group at most once. Returns whether any can continue immediately."""
         queue = self._catch_up_queue
-        self.progressed_watch_ids = []
         if self._history.revision >= self._stalled_until_revision:
             queue.update(self._stalled_groups)
             self._stalled_groups = {}
@@ -635,7 +670,7 @@ class Watches:
                 self._move_to_cursor(list(group.unsynced_by_cursor[cursor]), None)
             elif next_revision > history.revision:
                 self._stalled_until_revision = min(self._stalled_until_revision, next_revision - 1)
-            elif work_budget <= 0 or self._byte_budget <= 0:
+            elif work_budget <= 0 or self._byte_budget <= 0 or 0 < self._saving_revision < next_revision:
                 has_more = True
             else:
                 work_units, can_continue = self._advance_cursor(group, cursor, work_budget, max_bytes, output)
@@ -649,7 +684,7 @@ class Watches:
         """Advance the watches at `cursor`. Returns (work done, whether they can continue immediately)."""
         history = self._history
         watches = group.unsynced_by_cursor[cursor]
-        advancing_watch_keys = [key for key, watch in watches.items() if watch.credit > 0]
+        advancing_watch_keys = self._list_ready_keys(watches)
         if not advancing_watch_keys:
             return 0, False
 

@@ -660,6 +660,87 @@ def test_compactions_of_a_backlog_leave_no_gap_and_no_early_progress(store, monk
     assert not any(unsent.values())
 
 
+def _count_failures_under_load(seed, saves_frames):
+    """Run a drawn load of up to five times the byte budget, in which a quiet watch must keep up."""
+    random = Random(seed)
+    watch_count = random.choice((20, 60))
+    value = bytes(random.choice((200, 1_000, 5_000)))
+    max_bytes = int(watch_count * len(value) / random.choice((0.5, 1.1, 1.5, 2, 5)))
+    credit = len(value) * random.choice((2, 20, 1_000))
+    group_count = random.choice((1, 3, 10))
+    burst_steps = random.choice((5, 20, 40))
+    compaction_interval = random.choice((1, 2, 10))
+    compaction_lag = random.choice((0, 0, 1, 5))
+
+    store = Driver()
+    watches = store.watches
+    history = store.machine.history
+    for number in range(watch_count):
+        watches.add(number, ("/k", f"/other{number % group_count}"), credit=credit)
+    watches.add("slow", "/k", credit=1)
+    watches.add("quiet", "/quiet", credit=credit)
+    unsent = {key: [] for key in [*range(watch_count), "slow"]}
+
+    for step in range(1_000):
+        if step < 120 and step % 40 < burst_steps:
+            store.execute("put", "/k", value)
+            for revisions in unsent.values():
+                revisions.append(history.revision)
+        revision = history.revision - compaction_lag
+        if not step % compaction_interval and revision > history.compaction_revision:
+            if saves_frames:
+                watches.save_before_compaction(revision, 1 << 20, 50_000)
+            history.compact(revision)
+
+        output = watches.collect(1 << 20, max_bytes)
+        for keys, frame in output.frames:
+            _, events, _, _ = codec.unpack_stream(frame)
+            for key in keys:
+                assert [event[1][3] for event in events] == unsent[key][: len(events)]
+                del unsent[key][: len(events)]
+                if key != "slow":
+                    watches.add_credit(key, len(frame), credit)
+        for key in output.compacted:
+            del unsent[key]
+        assert watches.progress_revision("quiet") == history.revision
+
+    assert not any(unsent.get(number) for number in range(watch_count))
+    return watch_count + 2 - len(watches)
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_saving_frames_fails_no_more_watches_and_delays_no_quiet_watch(seed):
+    assert _count_failures_under_load(seed, saves_frames=True) <= _count_failures_under_load(seed, saves_frames=False)
+
+
+def test_smallest_backlog_of_saved_frames_is_sent_first(store):
+    for key, size in ("/large", 2_000), ("/small", 1_000):
+        store.watch(key, key)
+        store.execute("put", key, bytes(size))
+    store.watches.save_before_compaction(store.machine.revision, 10_000, 1_000)
+    assert [keys for keys, _ in store.watches.collect(10_000, 500).frames] == [("/small",)]
+    assert store.watches.progress_revision("/small") == store.machine.revision
+
+
+def test_replay_that_ends_while_frames_are_saved_is_reported(store):
+    store.execute("put", "/other", b"")
+    store.watches.add("w", "/k", store.machine.revision, CREDIT)
+    store.watches.save_before_compaction(store.machine.revision, 100, 1_000)
+    store.watches.collect(100)
+    assert store.watches.progressed_watch_ids == ["w"]
+
+
+def test_closed_watch_frees_the_memory_of_its_saved_frames(store, monkeypatch):
+    monkeypatch.setattr(kv_watches, "MAX_SAVED_BYTES", 1_000)
+    store.watch("quiet", "/quiet")
+    for _ in range(20):
+        store.watch("w", "/k")
+        store.execute("put", "/k", bytes(600))
+        store.watches.save_before_compaction(store.machine.revision, 100, 1_000)
+        assert store.watches.progress_revision("w") == 0
+        store.watches.remove("w")
+
+
 def test_saved_frames_are_bounded_and_the_other_watches_fail(store, monkeypatch):
     monkeypatch.setattr(kv_watches, "MAX_SAVED_BYTES", 1_000)
     for number in range(10):

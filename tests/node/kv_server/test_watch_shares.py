@@ -362,3 +362,15 @@ def test_compaction_does_not_overtake_the_events_that_wait_for_the_next_iteratio
     node.machine.history.compact(node.machine.revision)
     node.tick()
     assert [is_event(reply) for _, reply in take_replies(node)] == [True] * 100
+
+
+def test_compaction_does_not_overtake_the_events_of_its_own_iteration(open_node, monkeypatch):
+    node = open_node
+    open_watches(node, 100, "/k")
+    monkeypatch.setattr(kv_watches, "MIN_FRAME_COST_BYTES", MIB)
+    for index, key in enumerate(("/k", "/other", "/other"), 1):
+        node.machine.apply(put(index, key))
+    node.machine.history.compact(node.machine.revision)
+    node.kv.watches.wake()
+    node.tick()
+    assert [is_event(reply) for _, reply in take_replies(node)] == [True] * 100

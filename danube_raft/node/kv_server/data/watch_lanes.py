@@ -11,7 +11,7 @@ The etcd process handles frames more slowly than the kv-server sends them, and t
 behind them on one connection. Its watches of ranks 1 and 2 therefore have lanes of their own, each with a *window*:
 the lane sends a marker after its frames, and pauses while the etcd process has not returned enough markers.
 
-Before a compaction, a lane saves the frames that its window or its budget has held back.
+Before a compaction, a lane saves the frames that it has yet to send, because its window or its budget may delay them.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class Lanes:
         def before_compaction(revision: int) -> None:
             config = self._config
             for lane in self.all:
-                if lane.count and (lane.has_backlog or lane.is_held_back):
+                if lane.count:
                     lane.watches.save_before_compaction(
                         revision, config.watch_frame_max_bytes, config.turn_work_max // 2
                     )
