@@ -19,6 +19,7 @@ from danube_raft.etcd.api.flow.shared_lists import ListTicket
 from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
 from danube_raft.etcd.api.service import Client, NodeRequest
 from danube_raft.etcd.grpc.exchange import Caller
+from danube_raft.kv.fair_share import limit_with_reserve
 from danube_raft.node.handler import Credentials, FromClient, pack_caller
 from danube_raft.node.transport.client_port import split_by_caller
 from danube_raft.wire import codec
@@ -474,11 +475,43 @@ def test_small_calls_do_not_run_at_the_pace_of_large_ones(port):
     assert set(count_outcomes(calls)) == {"ok"}
 
 
-def test_full_port_rejects_new_calls_but_not_another_connection(monkeypatch):
+@pytest.mark.parametrize("seed", series(5, long=100))
+def test_burst_beyond_the_limits_is_served_whole_and_in_order(monkeypatch, seed):
+    rng = random.Random(seed)
+    max_count, max_bytes = rng.choice(((60, 10**9), (10**6, 1_000_000)))
+    monkeypatch.setattr(node_link, "MAX_PENDING_REQUESTS", max_count)
+    monkeypatch.setattr(node_link, "MAX_QUEUE_BYTES", max_bytes)
+    port = Port(monkeypatch)
+    port.node.slot_count = 1_000
+    fix_write_window(port, 4)
+    queue = port.link.call_queues[WRITE]
+    sends_deadline = rng.random() < 0.5
+    bursts = [[] for _ in range(rng.randint(1, 5))]
+    connections = [Connection() for _ in bursts]
+    for number in range(300):
+        # Like a port that is short of CPU, this one takes in calls only a little faster than the node serves them.
+        start_s = 0.01 + number / (1.1 * CAPACITY_PER_S) - min(number, 50) / (1.2 * CAPACITY_PER_S)
+        index, size_bytes = rng.randrange(len(bursts)), rng.randint(5_000, 50_000)
+        bursts[index].append(Call(port, [PUT], 30, start_s, connections[index], sends_deadline, size_bytes))
+
+    has_reached_limit = False
+    for step in range(1, 400):
+        port.run_until(step / 20)
+        assert queue.waiting_count <= limit_with_reserve(max_count)
+        assert queue.waiting_bytes <= limit_with_reserve(max_bytes)
+        has_reached_limit |= min(port.link._measure_free_space()) <= 0
+    assert has_reached_limit
+    for calls in bursts:
+        assert set(count_outcomes(calls)) == {"ok"}
+        assert calls == sorted(calls, key=lambda call: call.ended_at)
+
+
+def test_full_port_rejects_new_calls_after_losses_but_not_another_connection(monkeypatch):
     monkeypatch.setattr(node_link, "MAX_QUEUE_BYTES", 500_000)
     port = Port(monkeypatch)
     port.node.slot_count = 100
     fix_write_window(port, 4)
+    monkeypatch.setattr(port.link.call_queues[WRITE]._patience, "estimate_s", lambda *_: 30)
     connection = Connection()
     calls = [Call(port, [PUT], 30, connection=connection, message_bytes=100_000) for _ in range(20)]
     light_calls = [Call(port, [PUT], 30, 0.02) for _ in range(10)]

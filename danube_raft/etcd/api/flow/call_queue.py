@@ -9,8 +9,10 @@ Invariants:
 - The calls of a connection start in the order in which their messages arrived. Connections take turns.
 - While the node cannot serve, the window is open. Calls that need no quorum, and redirects, must not wait for the rest.
 - A rejected call has had no effect, because it has never started.
-- A call is rejected only shortly before its deadline, after other calls were lost (`patience.py`), or at the limits
-  that it shares with the requests of `NodeLink`. Their reserve serves the connections with few waiting calls.
+- A call is rejected only shortly before its deadline, or after other calls were lost (`patience.py`).
+- Waiting calls get the memory that the requests of `NodeLink` leave, and a reserve for the connections with few calls.
+  Beyond that, new calls displace their connection's oldest, which start whatever the window allows. The port then reads
+  no faster than it starts calls, so the rest of a burst stays with its client. After losses, it rejects them instead.
 """
 
 from __future__ import annotations
@@ -215,7 +217,7 @@ class CallQueue:
             call.holder.start(call)
 
     def add(self, connection: object, calls: Mapping[int, WaitingCall], message_bytes: int) -> None:
-        """Add calls of a connection, or reject them if the port has no memory for them."""
+        """Add calls of a connection. Without memory for them, start its oldest, or reject them in an overload."""
         if self._advance_handle is None:
             self._advance_soon()
         if not self._connections_with_arrivals:
@@ -227,11 +229,13 @@ class CallQueue:
         is_full = self.waiting_count >= self._max_waiting_count or self.waiting_bytes >= self._max_waiting_bytes
         is_exempt = waiting_calls is None and message_bytes <= MAX_EXEMPT_MESSAGE_BYTES
         size_bytes = message_bytes + CALL_OVERHEAD_BYTES * len(calls)
-        if is_full and not is_exempt and not self._fits_reserve(waiting_calls, len(calls), size_bytes):
+        lacks_room = is_full and not is_exempt and not self._fits_reserve(waiting_calls, len(calls), size_bytes)
+        now = monotonic()
+        if lacks_room and self._patience.estimate_s(next(iter(calls.values())), now) < math.inf:
             self._reject(list(calls.values()))
             return
 
-        self._patience.record_arrival(not self.waiting_count, monotonic())
+        self._patience.record_arrival(not self.waiting_count, now)
         if waiting_calls is None:
             waiting_calls = self._calls_by_connection[connection] = WaitingCalls()
             self._connections_below_share[connection] = None
@@ -239,6 +243,8 @@ class CallQueue:
         waiting_calls.size_bytes += size_bytes
         self.waiting_count += len(calls)
         self.waiting_bytes += size_bytes
+        if lacks_room:
+            self._start_oldest_calls(connection, len(calls), size_bytes, now)
 
     def _fits_reserve(self, waiting_calls: WaitingCalls | None, count: int, size_bytes: int) -> bool:
         held_count, held_bytes = (0, 0) if waiting_calls is None else (len(waiting_calls), waiting_calls.size_bytes)
@@ -329,6 +335,18 @@ class CallQueue:
                 self._connections_below_share[connection] = None
                 return connection
         return None
+
+    def _start_oldest_calls(self, connection: object, count: int, size_bytes: int, now: float) -> None:
+        """Start calls of a connection, until the calls and bytes that it has just added are freed or fit the limits."""
+        max_count = max(self.waiting_count - count, self._max_waiting_count)
+        max_bytes = max(self.waiting_bytes - size_bytes, self._max_waiting_bytes)
+        try:
+            while connection in self._calls_by_connection and (
+                self.waiting_count > max_count or self.waiting_bytes > max_bytes
+            ):
+                self._start_next_call(connection, now)
+        finally:
+            self._is_starting = False
 
     def _start_next_call(self, connection: object, now: float) -> None:
         remaining_starts = self._remaining_starts - 1
