@@ -506,6 +506,21 @@ def test_burst_beyond_the_limits_is_served_whole_and_in_order(monkeypatch, seed)
         assert calls == sorted(calls, key=lambda call: call.ended_at)
 
 
+@pytest.mark.parametrize("connection_count", [4, 10])
+def test_connections_take_turns_while_an_overload_without_losses_fills_the_port(monkeypatch, connection_count):
+    monkeypatch.setattr(node_link, "MAX_PENDING_REQUESTS", 100)
+    port = Port(monkeypatch)
+    fix_write_window(port, 4)
+    rng = random.Random(1)
+    connections = [Connection() for _ in range(connection_count)]
+    port.offer(rng, 3, 0.01, 20, lambda start_s: Call(port, [PUT], 60, start_s, rng.choice(connections)))
+    light_calls = [Call(port, [PUT], 60, start_s) for start_s in range(5, 15)]
+
+    port.run_until(40)
+    assert set(count_outcomes(light_calls)) == {"ok"}
+    assert max(call.ended_at - call.started_at for call in light_calls) < 3
+
+
 def test_full_port_rejects_new_calls_after_losses_but_not_another_connection(monkeypatch):
     monkeypatch.setattr(node_link, "MAX_QUEUE_BYTES", 500_000)
     port = Port(monkeypatch)

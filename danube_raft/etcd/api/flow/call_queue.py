@@ -9,10 +9,12 @@ Invariants:
 - The calls of a connection start in the order in which their messages arrived. Connections take turns.
 - While the node cannot serve, the window is open. Calls that need no quorum, and redirects, must not wait for the rest.
 - A rejected call has had no effect, because it has never started.
-- A call is rejected only shortly before its deadline, or after other calls were lost (`patience.py`).
+- A call is rejected only shortly before its deadline, after other calls were lost (`patience.py`), or if the port has
+  no memory for it.
 - Waiting calls get the memory that the requests of `NodeLink` leave, and a reserve for the connections with few calls.
-  Beyond that, new calls displace their connection's oldest, which start whatever the window allows. The port then reads
-  no faster than it starts calls, so the rest of a burst stays with its client. After losses, it rejects them instead.
+  Beyond that, new calls make waiting ones start, even if the window is full. The port then reads no faster than it
+  starts calls, so the rest of a burst stays with its client. After losses, or if `NodeLink` is almost full too, it
+  rejects the new calls instead.
 """
 
 from __future__ import annotations
@@ -152,6 +154,7 @@ class CallQueue:
         self.can_node_serve: Callable[[], bool] = lambda: True
         self.has_waiting_replies: Callable[[], bool] = lambda: False
         """Whether started calls wait for the port to translate their replies."""
+        self.is_link_almost_full: Callable[[], bool] = lambda: False
         self._patience = Patience()
         self._rejections = rejections
         self._measure_free_space = measure_free_space
@@ -217,7 +220,7 @@ class CallQueue:
             call.holder.start(call)
 
     def add(self, connection: object, calls: Mapping[int, WaitingCall], message_bytes: int) -> None:
-        """Add calls of a connection. Without memory for them, start its oldest, or reject them in an overload."""
+        """Add calls of a connection. Without memory for them, start waiting calls or reject the new ones."""
         if self._advance_handle is None:
             self._advance_soon()
         if not self._connections_with_arrivals:
@@ -231,7 +234,9 @@ class CallQueue:
         size_bytes = message_bytes + CALL_OVERHEAD_BYTES * len(calls)
         lacks_room = is_full and not is_exempt and not self._fits_reserve(waiting_calls, len(calls), size_bytes)
         now = monotonic()
-        if lacks_room and self._patience.estimate_s(next(iter(calls.values())), now) < math.inf:
+        if lacks_room and (
+            self.is_link_almost_full() or self._patience.estimate_s(next(iter(calls.values())), now) < math.inf
+        ):
             self._reject(list(calls.values()))
             return
 
@@ -244,7 +249,7 @@ class CallQueue:
         self.waiting_count += len(calls)
         self.waiting_bytes += size_bytes
         if lacks_room:
-            self._start_oldest_calls(connection, len(calls), size_bytes, now)
+            self._make_room(len(calls), size_bytes, now)
 
     def _fits_reserve(self, waiting_calls: WaitingCalls | None, count: int, size_bytes: int) -> bool:
         held_count, held_bytes = (0, 0) if waiting_calls is None else (len(waiting_calls), waiting_calls.size_bytes)
@@ -325,9 +330,7 @@ class CallQueue:
         if not waiting_connections:
             return None
         if not self._is_window_full():
-            connection = next(iter(waiting_connections))
-            waiting_connections.move_to_end(connection)
-            return connection
+            return self._take_turn()
 
         while self._connections_below_share:
             connection, _ = self._connections_below_share.popitem(last=False)
@@ -336,15 +339,21 @@ class CallQueue:
                 return connection
         return None
 
-    def _start_oldest_calls(self, connection: object, count: int, size_bytes: int, now: float) -> None:
-        """Start calls of a connection, until the calls and bytes that it has just added are freed or fit the limits."""
+    def _take_turn(self) -> object:
+        connection = next(iter(self._calls_by_connection))
+        self._calls_by_connection.move_to_end(connection)
+        return connection
+
+    def _make_room(self, count: int, size_bytes: int, now: float) -> None:
+        """Start calls until the calls and bytes that were just added are freed or fit the limits.
+
+        This keeps the window full, so a connection that got no turns here could starve.
+        """
         max_count = max(self.waiting_count - count, self._max_waiting_count)
         max_bytes = max(self.waiting_bytes - size_bytes, self._max_waiting_bytes)
         try:
-            while connection in self._calls_by_connection and (
-                self.waiting_count > max_count or self.waiting_bytes > max_bytes
-            ):
-                self._start_next_call(connection, now)
+            while self._calls_by_connection and (self.waiting_count > max_count or self.waiting_bytes > max_bytes):
+                self._start_next_call(self._take_turn(), now)
         finally:
             self._is_starting = False
 

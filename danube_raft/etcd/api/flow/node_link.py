@@ -49,7 +49,7 @@ from danube_raft.etcd.api.flow.reply_decoder import ReplyDecoder, read_request_i
 from danube_raft.etcd.api.flow.reply_queue import ReplyQueue
 from danube_raft.etcd.api.flow.send_queue import SendQueue, pack_frame
 from danube_raft.etcd.api.flow.turns import create_lanes
-from danube_raft.kv.fair_share import RESERVE_DIVISOR, RequestHoldings
+from danube_raft.kv.fair_share import RESERVE_DIVISOR, RequestHoldings, limit_with_reserve
 from danube_raft.node.handler import Credentials, unpack_caller
 from danube_raft.node.system.host import cpu_times
 from danube_raft.wire import codec
@@ -151,6 +151,8 @@ class NodeLink:
         self._reply_queue = ReplyQueue(self._dispatch_deferred_reply)
         self._backlog = RequestBacklog(self._resend)
         self.call_queues[READ].has_waiting_replies = self._reply_queue.has_replies
+        for queue in self.call_queues.values():
+            queue.is_link_almost_full = self._is_almost_full
         self._send_queue = SendQueue()
         self._queued_bytes = 0
         """The size of the requests that are in a queue."""
@@ -247,6 +249,13 @@ class NodeLink:
             free_count -= queue.waiting_count
             free_bytes -= queue.waiting_bytes
         return free_count, free_bytes
+
+    def _is_almost_full(self) -> bool:
+        """Whether the remaining room must be left to the calls that start in their turn, such as light clients'."""
+        return (
+            limit_with_reserve(len(self._pending_requests)) >= MAX_PENDING_REQUESTS
+            or limit_with_reserve(self._queued_bytes) >= MAX_QUEUE_BYTES
+        )
 
     def _move(self, request: PendingRequest, queue: RequestQueue | None) -> None:
         """Move a request from its queue, if it is in one, to another or to none."""
