@@ -73,6 +73,7 @@ from danube_raft.node.transport.authenticator import check_libzmq
 from danube_raft.node.transport.client_port import resolve_listen_address
 from danube_raft.node.transport.first_start import FirstStart
 from danube_raft.node.transport.loop import Loop
+from danube_raft.node.transport.origin_tag import compute_origin_tag
 from danube_raft.node.transport.peers import bootstrap_endpoints
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.cluster_key_file import has_delivered_keys
@@ -184,7 +185,9 @@ def open_first_start(config: Config, data_dir: DataDir, member_urls: MemberUrls 
     """Open the Raft port and probe the seeds, if the node is restored and has not served yet. Raises Fatal."""
     with closing(FirstStart()) as first_start:
         if _may_have_siblings(config, data_dir):
-            first_start.open(config, member_urls)
+            configuration = data_dir.read_undecided_restore()
+            origin_tag = compute_origin_tag(configuration.source_cluster_id, configuration.backup_id)
+            first_start.open(config, member_urls, origin_tag)
         yield first_start
 
 
@@ -271,7 +274,9 @@ def ensure_cluster(
         if view is not None:
             view.wait_reason = lambda: handler.wait_reason
         node_keys = read_node_keys(cluster_keys, data_dir)
-        with bootstrap_endpoints(config, node_keys, member_urls, first_start.listeners) as endpoints:
+        with bootstrap_endpoints(
+            config, node_keys, member_urls, first_start.listeners, first_start.origin_tag
+        ) as endpoints:
             Loop(handler, endpoints, config, stop_descriptors).run()
         return handler.done
 

@@ -104,16 +104,18 @@ def build_handler(
         return _build_log_writer(boot, report_progress)
     if process_name == CONSENSUS:
         from danube_raft.node.consensus.handler import Consensus  # noqa: PLC0415
+        from danube_raft.node.transport.origin_tag import choose_origin_tag  # noqa: PLC0415
         from danube_raft.node.transport.peer_query import QuerySocket  # noqa: PLC0415
         from danube_raft.node.transport.peers import PeerLinks, PeerPort  # noqa: PLC0415
 
         keys = boot.keys
         with ExitStack() as exit_stack:
-            listeners = [exit_stack.enter_context(socket.socket(fileno=fd)) for fd in boot.raft_port_fds]
+            port_sockets = [exit_stack.enter_context(socket.socket(fileno=fd)) for fd in boot.raft_port_fds]
             consensus = Consensus(boot, random.SystemRandom(), wall_clock_ms, counters)
             if keys is not None:
                 endpoints[AUTHENTICATOR] = Authenticator(port_context, counters, consensus.is_known_key)
-            endpoints[PEERS] = PeerPort(port_context, boot.config, counters, keys, listeners)
+            origin_tag = choose_origin_tag(boot.bootstrap_record, boot.identity.node_id)
+            endpoints[PEERS] = PeerPort(port_context, boot.config, counters, keys, port_sockets[:-1], origin_tag)
         links = PeerLinks(context, counters, keys)
         endpoints[LINKS] = links
         cluster_keys = keys.cluster if keys else ()

@@ -52,7 +52,8 @@ class Boot(NamedTuple):
     drop_counter_fd: int | None = None
     """The inherited eventfd that counts dropped log lines (`system/output.py`)."""
     raft_port_fds: tuple[int, ...] = ()
-    """The listening sockets of a Raft port that is already open (`transport/first_start.py`). Consensus owns them."""
+    """The listening sockets of a Raft port that is already open, and last a socket whose closing reports that
+    consensus now accepts the connections (`transport/first_start.py`). Consensus owns them."""
 
     def to_request(self) -> str:
         """Encode for a child process."""

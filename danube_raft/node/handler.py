@@ -242,6 +242,7 @@ class SeedPort(Enum):
     """What TCP connections to a seed have shown (`transport/first_start.py`)."""
 
     DOWN = auto()
+    UNRELATED = auto()
     STARTING = auto()
     UNKNOWN = auto()
 

@@ -585,6 +585,7 @@ class KeyRecipients(NamedTuple):
     sibling_addresses: tuple[str, ...] = ()
     """Seeds that may receive the key only if they were restored from `backup_id`."""
     backup_id: int = 0
+    source_cluster_id: int = 0
 
 
 class MetricsRequest(NamedTuple):

@@ -11,6 +11,7 @@ import pytest
 from danube_raft import MetadataStore, Node
 from danube_raft.errors import ClusterReplaced, DanubeRaftError
 from danube_raft.node.bootstrap.restored import REPLY_WAIT_MS
+from danube_raft.node.transport import first_start
 from danube_raft.storage.cluster_key_file import save_delivered_keys
 from danube_raft.wire.credentials import ClusterKey
 from tests.support.credentials.peer_ca import PeerCa
@@ -126,27 +127,76 @@ def test_node_waits_for_a_sibling_that_starts_its_processes_slowly(tmp_path, pro
         assert not other.count_in_log("this node serves it")
 
 
-@pytest.mark.parametrize("protection", ["none", "certificates"])
-def test_restore_does_not_wait_for_seeds_that_are_down_or_empty(tmp_path, monkeypatch, protection):
+@pytest.fixture
+def _endless_waits(monkeypatch):
+    """Applies to a node that runs in this process."""
     for name in (
         "bootstrap.restored.REPLY_WAIT_MS",
         "key_delivery.restored.REPLY_WAIT_S",
-        "transport.first_start.CONNECT_TIMEOUT_S",
+        "key_delivery.restored.DELIVERY_WAIT_S",
+        "transport.first_start.STARTING_SILENCE_S",
     ):
         monkeypatch.setattr(f"danube_raft.node.{name}", 1_000 * START_S)
+
+
+def serve_in_this_process(cluster, node):
+    variables = {name.lower().removeprefix("danube_raft_"): value for name, value in node.environment.items()}
+    settings = {name: value for name, value in variables.items() if name.startswith(("raft_", "cluster_key_"))}
+    settings |= {"raft_listen": node.raft_endpoint, "seed_nodes": [each.raft_endpoint for each in cluster.nodes]}
+    with Node(data_dir=str(node.data_dir), client_listen="local", threads=True, **settings):
+        assert call(cluster, node, lambda store: store.get("/a")).raw == b"1"
+    assert not is_listening(node)
+
+
+@pytest.mark.usefixtures("_endless_waits")
+@pytest.mark.parametrize("protection", ["none", "certificates"])
+def test_restore_does_not_wait_for_seeds_that_are_down_or_empty(tmp_path, monkeypatch, protection):
+    monkeypatch.setattr(first_start, "SILENCE_S", 1_000 * START_S)
     with new_cluster(tmp_path, protection) as cluster:
         node, empty, _ = cluster.nodes
         restore(node, plant_backup(tmp_path / "saved"))
         del empty.environment["DANUBE_RAFT_EXPECT_DATA"]
         empty.spawn()
         cluster.until(lambda: is_listening(empty), "the port of the empty node")
+        serve_in_this_process(cluster, node)
 
-        variables = {name.lower().removeprefix("danube_raft_"): value for name, value in node.environment.items()}
-        settings = {name: value for name, value in variables.items() if name.startswith("raft_")}
-        settings |= {"raft_listen": node.raft_endpoint, "seed_nodes": [each.raft_endpoint for each in cluster.nodes]}
-        with Node(data_dir=str(node.data_dir), client_listen="local", threads=True, **settings):
-            assert call(cluster, node, lambda store: store.get("/a")).raw == b"1"
-        assert not is_listening(node)
+
+@pytest.mark.usefixtures("_endless_waits")
+@pytest.mark.parametrize("protection", ["key", "certificates"])
+def test_restore_does_not_wait_for_a_frozen_seed_or_another_cluster(tmp_path, protection):
+    with new_cluster(tmp_path, protection) as cluster:
+        node, *strangers = cluster.nodes
+        restore(node, plant_backup(tmp_path / "saved"))
+        for stranger in strangers:
+            del stranger.environment["DANUBE_RAFT_EXPECT_DATA"]
+            stranger.arguments = ()
+            if protection == "key":
+                (directory := tmp_path / f"{stranger.name}-key").mkdir()
+                RealNode(directory).run("key", "new", cwd=directory, check=True)
+                stranger.environment["DANUBE_RAFT_CLUSTER_KEY_FILE"] = str(directory / "cluster.key")
+            stranger.start()
+        strangers[0].pause()
+        serve_in_this_process(cluster, node)
+
+
+def test_doctor_reports_two_restores_with_different_keys(tmp_path):
+    with new_cluster(tmp_path, "certificates") as cluster:
+        first, second, stranger = cluster.nodes
+        restore(first, plant_backup(tmp_path / "saved"))
+        restore(second, plant_backup(tmp_path / "saved-again"))
+        del stranger.environment["DANUBE_RAFT_EXPECT_DATA"]
+        stranger.arguments = ()
+        stranger.start()
+        second.start().stop()
+        first.start()
+        second.start()
+
+        cluster.until(lambda: first.count_in_log("another restore of the same cluster"), "the warning")
+        run_doctor = partial(first.run, "doctor", "--endpoints", f"unix:{first.data_dir}/run/clients")
+        cluster.until(lambda: f"cluster key to {second.raft_endpoint}" in run_doctor().stdout, "the finding")
+        result = run_doctor()
+        assert result.returncode == 1
+        assert f"cluster key to {stranger.raft_endpoint}" not in result.stdout
 
 
 def test_key_of_an_interrupted_first_start_gives_way(tmp_path):

@@ -12,10 +12,12 @@ Invariants:
 3. *A copy joins nothing.* A node joins only after that cluster has queried it, which shows that the cluster's seed
    address leads to this node, and not to another host with the same settings.
 
-A seed counts as absent if its port is closed, because a restore on one host must not wait for the others. So does a
-seed that is silent for `REPLY_WAIT_MS`, unless it seems to be starting (`transport/first_start.py`). If an absent seed
-has served too, one of the two recoveries exits when they meet. A sibling that this restore is meant to replace does not
-count either: one that has lost its quorum, or one that `node recover` has found stopped on this host.
+A restore on one host must not wait for the others. A seed therefore counts as absent if its port is closed, silent or
+unrelated (`transport/first_start.py`), or if it is not starting and has not replied within `REPLY_WAIT_MS`. If an
+absent seed has served too, one of the two recoveries exits when they meet.
+
+A sibling that this restore is meant to replace does not count either: one that has lost its quorum, or one that
+`node recover` has found stopped on this host.
 """
 
 from __future__ import annotations
@@ -181,7 +183,7 @@ class RestoredBootstrap(Handler):
         log.info(
             "found no seed node that serves this backup, so this node serves it as cluster %d%s",
             self._identity.cluster_id,
-            f"; down, unreachable or with another cluster key: {', '.join(silent_addresses)}"
+            f"; down, unreachable, unrelated or with another cluster key: {', '.join(silent_addresses)}"
             if silent_addresses
             else "",
         )
@@ -226,7 +228,11 @@ class RestoredBootstrap(Handler):
             )
 
         configuration = _read_configuration(info)
-        origin = Configuration(recovery_ms=configuration.recovery_ms, backup_id=configuration.backup_id)
+        origin = Configuration(
+            recovery_ms=configuration.recovery_ms,
+            source_cluster_id=configuration.source_cluster_id,
+            backup_id=configuration.backup_id,
+        )
         rows = rows_with_several_urls(configuration)
         packed_configuration = pack_bootstrap_configuration(configuration.members, rows, origin=origin)
         record = BootstrapRecord(info.cluster_id, info.node_id, packed_configuration, self._wall_clock_ms())

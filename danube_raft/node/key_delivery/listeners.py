@@ -22,6 +22,7 @@ from danube_raft.net import parse_host
 from danube_raft.node.key_delivery.channel import CONNECT_TIMEOUT_S, NotListening, connect
 from danube_raft.node.key_delivery.tls_stream import TlsStream
 from danube_raft.node.transport.first_start import ZMTP_SIGNATURE_AND_VERSION
+from danube_raft.node.transport.origin_tag import SIGNATURE_BYTES, parse_origin_tag
 from danube_raft.wire.key_delivery import HTTP_ALPN_PROTOCOL
 
 _ZMTP_FIRST_BYTE = b"\xff"
@@ -62,6 +63,11 @@ def identify_listener(config: Config, address: str) -> ListenerKind | None:
     if greeting.startswith(_ZMTP_FIRST_BYTE) and len(greeting) == _ZMTP_MECHANISM.stop:
         return ListenerKind.NODE_WITH_KEY if greeting[_ZMTP_MECHANISM] == b"CURVE" else ListenerKind.NODE_WITHOUT_KEY
     return ListenerKind.ETCD if is_etcd_running(config, address) else None
+
+
+def fetch_origin_tag(address: str) -> int:
+    """Return the origin tag of the Raft port at `address`. Blocks for a few seconds at most."""
+    return parse_origin_tag(_fetch(address, ZMTP_SIGNATURE_AND_VERSION, SIGNATURE_BYTES))
 
 
 def is_etcd_running(config: Config, address: str) -> bool:

@@ -1,7 +1,8 @@
 """Delays the key generation of a restored node, so that the restores of one backup share a key (`node/siblings.py`).
 
 A sibling that has a key delivers it. Among siblings without a key, the lowest address generates it. Each seed has its
-own thread, so that a host that drops packets delays nothing.
+own thread, so that a host that drops packets delays nothing. A seed that has a key cannot be queried without it, so
+only its origin tag can show that it is no sibling (`transport/origin_tag.py`).
 
 A node that has a key from an interrupted start waits too, because a sibling may have served with another key since.
 """
@@ -58,7 +59,7 @@ def await_sibling_key(
             elif isinstance(response, KeyWanted) and response.backup_id != own_greeting.backup_id:
                 first_start.rule_out(address)
             elif response == ListenerKind.NODE_WITH_KEY.value:
-                # It may belong to any cluster, so the wait ends unless a certificate seems to prevent its delivery.
+                # Its origin tag is no proof, so the wait ends unless a certificate seems to prevent its delivery.
                 deadline = max(started_at, read_last_failure_time()) + DELIVERY_WAIT_S
                 deadlines[address] = max(deadlines[address], deadline)
             is_closed.wait(QUERY_INTERVAL_S)
@@ -66,6 +67,8 @@ def await_sibling_key(
     def may_deliver(address: str) -> bool:
         now = time.monotonic()
         state = first_start.read_seed_port(address)
+        if state is SeedPort.UNRELATED:
+            return False
         may_reply = state is SeedPort.STARTING or (state is SeedPort.UNKNOWN and now < started_at + REPLY_WAIT_S)
         return may_reply or now < deadlines[address]
 

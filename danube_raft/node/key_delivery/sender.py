@@ -21,9 +21,10 @@ from danube_raft.config.tls.tls_context import issuer_expiry
 from danube_raft.config.tls.x509 import earliest_expiry
 from danube_raft.node.key_delivery.channel import ChannelFailed, NotListening, OtherProtocol, PeerChannel, run_exchange
 from danube_raft.node.key_delivery.cluster_match import describe_cluster_mismatch
-from danube_raft.node.key_delivery.listeners import ListenerKind, identify_listener
+from danube_raft.node.key_delivery.listeners import ListenerKind, fetch_origin_tag, identify_listener
 from danube_raft.node.key_delivery.log import log, new_limited_log
 from danube_raft.node.system.clocks import monotonic_ms
+from danube_raft.node.transport.origin_tag import compute_origin_tag
 from danube_raft.wire.credentials import ClusterKey, encode_key_file
 from danube_raft.wire.key_delivery import DeliverKey, KeyWanted, TicketReply
 from danube_raft.wire.local import KeyRecipients
@@ -34,8 +35,8 @@ EXPIRY_CHECK_INTERVAL_S = 10.0
 ATTEMPTS_BEFORE_OTHER_KEY_WARNING = 20
 """A seed that has just received the key needs a few seconds until it replies to a query."""
 _OTHER_KEY_CAUSE = (
-    "that seed node runs with another cluster key, so it belongs to another cluster. If both were restored from a "
-    "backup, stop one of them, because neither can stop the other"
+    "that seed node runs with another cluster key, and seems to serve another restore of the same cluster. If so, "
+    "stop one of them, because neither can stop the other. Otherwise, remove that address from seed_nodes"
 )
 
 
@@ -58,7 +59,7 @@ class KeySender:
         self._last_cause_by_address: dict[str, str] = {}
         self._failure_by_address: dict[str, str] = {}
         self._other_key_counts: Counter[str] = Counter()
-        """By address: the consecutive attempts that have found a node with a key."""
+        """By address: the consecutive attempts that have found a related restore with a key."""
         self._certificate_expiry: int | None = None
         self._ca_expiry: int | None = None
         self._is_closed = threading.Event()
@@ -122,11 +123,13 @@ class KeySender:
 
     def _serve_recipient(self, address: str) -> None:
         cause = self._deliver(address)
-        is_required = address in self._list_recipients().addresses
+        recipients = self._list_recipients()
         has_key = cause == ListenerKind.NODE_WITH_KEY.value
-        self._other_key_counts[address] = self._other_key_counts[address] + 1 if has_key else 0
-        if not is_required:
-            # Anything may run at a seed that has never been a member, so only a second cluster there is reported.
+        if address not in recipients.addresses:
+            # Anything may run at a seed that has never been a member, so only a second restore there is reported.
+            origin_tag = compute_origin_tag(recipients.source_cluster_id, recipients.backup_id)
+            is_related = has_key and recipients.backup_id and fetch_origin_tag(address) == origin_tag
+            self._other_key_counts[address] = self._other_key_counts[address] + 1 if is_related else 0
             is_suspect = self._other_key_counts[address] > ATTEMPTS_BEFORE_OTHER_KEY_WARNING
             cause = _OTHER_KEY_CAUSE if is_suspect else ""
         elif has_key:

@@ -45,6 +45,7 @@ from danube_raft.node.transport.client_port import ReceivedFrames, listen, read_
 from danube_raft.node.transport.dealer import MAX_RECONNECT_MS, MONITOR_ID_PREFIX, Dealer
 from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD_MASK, PEER_IO_THREAD_COUNT, open_context
 from danube_raft.node.transport.loop import Endpoint
+from danube_raft.node.transport.origin_tag import NOT_RESTORED
 from danube_raft.wire import peer
 from danube_raft.wire.codec import Buffer, Malformed, new_tuple
 from danube_raft.wire.credentials import PEER_PORT_LABEL, NodeKeys
@@ -323,9 +324,12 @@ class PeerPort:
         counters: Counter[str],
         keys: NodeKeys | None = None,
         listeners: Sequence[socket.socket] = (),
+        origin_tag: int = NOT_RESTORED,
     ) -> None:
         """`listeners` are the sockets of a port that is already open (`first_start.py`). The caller closes them."""
         self.socket = context.socket(zmq.ROUTER)
+        if origin_tag != NOT_RESTORED:
+            self.socket.routing_id = b"t" * origin_tag
         self._has_cluster_key = keys is not None
         require_authentication(self.socket, keys, PEER_PORT_LABEL)
         self.socket.affinity = DEFAULT_IO_THREAD_MASK
@@ -477,7 +481,11 @@ class SeedLink:
 
 @contextmanager
 def bootstrap_endpoints(
-    config: Config, keys: NodeKeys | None = None, member_urls: MemberUrls = (), listeners: Sequence[socket.socket] = ()
+    config: Config,
+    keys: NodeKeys | None = None,
+    member_urls: MemberUrls = (),
+    listeners: Sequence[socket.socket] = (),
+    origin_tag: int = NOT_RESTORED,
 ) -> Iterator[dict[str, Endpoint]]:
     """Yield the endpoints of the bootstrap phase by edge: the Raft port, its authenticator, and links to the seeds.
 
@@ -490,7 +498,7 @@ def bootstrap_endpoints(
     try:
         if keys is not None:
             endpoints[AUTHENTICATOR] = Authenticator(context, counters, keys.joining_keys.__contains__)
-        endpoints[PEERS] = PeerPort(context, config, counters, keys, listeners)
+        endpoints[PEERS] = PeerPort(context, config, counters, keys, listeners, origin_tag)
         seeds = [seed for seed in config.seed_nodes if not is_same_address(seed, config.raft_address)]
         for address in dict.fromkeys(each for seed in seeds for each in list_dial_addresses(seed, member_urls)):
             endpoints[SEED + address] = SeedLink(context, address, config, counters, keys)

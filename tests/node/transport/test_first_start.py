@@ -8,12 +8,15 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.node.handler import SeedPort
 from danube_raft.node.transport import first_start
-from danube_raft.node.transport.first_start import FirstStart, open_raft_listener
+from danube_raft.node.transport.first_start import STARTING_SIGNATURE, FirstStart, open_raft_listener
+from danube_raft.node.transport.origin_tag import NOT_RESTORED, UNKNOWN_ORIGIN
 from danube_raft.node.transport.peers import bootstrap_endpoints
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import WAIT_S, until
 
 pytestmark = pytest.mark.slow
+
+ORIGIN_TAG = 7
 
 
 @pytest.fixture
@@ -28,7 +31,7 @@ def open_start():
 
         def open_one(config):
             start = exit_stack.enter_context(closing(FirstStart()))
-            start.open(config, ())
+            start.open(config, (), ORIGIN_TAG)
             return start
 
         yield open_one
@@ -39,7 +42,7 @@ def await_state(start, config, state):
 
 
 def test_seed_that_refuses_is_down_until_it_starts(configs, open_start, monkeypatch):
-    monkeypatch.setattr(first_start, "CONNECT_TIMEOUT_S", 2 * WAIT_S)
+    monkeypatch.setattr(first_start, "SILENCE_S", 2 * WAIT_S)
     own, other = configs
     start = open_start(own)
     await_state(start, other, SeedPort.DOWN)
@@ -55,13 +58,66 @@ def test_port_stays_open_between_two_phases(configs, open_start):
     await_state(open_start(own), other, SeedPort.STARTING)
 
 
-def test_seed_that_hangs_stops_counting_as_starting(configs, open_start, monkeypatch):
+def test_start_that_never_finishes_stops_counting(configs, open_start, monkeypatch):
     own, other = configs
-    with open_raft_listener(other.raft_address):
+    open_start(other)
+    start = open_start(own)
+    await_state(start, other, SeedPort.STARTING)
+    monkeypatch.setattr(first_start, "MAX_STARTING_S", 0)
+    assert start.read_seed_port(other.raft_address) is SeedPort.UNKNOWN
+
+
+def test_port_responds_until_consensus_has_taken_it(configs, open_start):
+    own, other = configs
+    listener, keep_alive = open_start(other).hand_over()
+    with keep_alive:
+        listener.close()
         start = open_start(own)
         await_state(start, other, SeedPort.STARTING)
-        monkeypatch.setattr(first_start, "MAX_STARTING_S", 0)
-        assert start.read_seed_port(other.raft_address) is SeedPort.UNKNOWN
+    await_state(start, other, SeedPort.DOWN)
+
+
+def test_frozen_seed_is_down(configs, open_start, monkeypatch):
+    monkeypatch.setattr(first_start, "SILENCE_S", 0.05)
+    own, other = configs
+    with open_raft_listener(other.raft_address):
+        await_state(open_start(own), other, SeedPort.DOWN)
+
+
+def test_starting_seed_may_fall_silent(configs, open_start, monkeypatch):
+    monkeypatch.setattr(first_start, "STARTING_SILENCE_S", 2 * WAIT_S)
+    monkeypatch.setattr(first_start, "STARTING_GRACE_S", 0)
+    monkeypatch.setattr(first_start, "SILENCE_S", 0.2)
+    own, other = configs
+    with open_raft_listener(other.raft_address) as seed:
+        seed.settimeout(WAIT_S)
+        start = open_start(own)
+        while start.read_seed_port(other.raft_address) is not SeedPort.STARTING:
+            with seed.accept()[0] as connection:
+                connection.sendall(STARTING_SIGNATURE)
+        with seed.accept()[0], seed.accept()[0]:
+            assert start.read_seed_port(other.raft_address) is SeedPort.STARTING
+
+
+@pytest.mark.parametrize("unrelated_tag", [NOT_RESTORED, ORIGIN_TAG + 1])
+@pytest.mark.parametrize("related_tag", [UNKNOWN_ORIGIN, ORIGIN_TAG])
+def test_only_another_origin_tag_is_unrelated(configs, open_start, unrelated_tag, related_tag):
+    own, other = configs
+    with open_raft_listener(other.raft_address) as listener:
+        start = open_start(own)
+        for tag, state in ((unrelated_tag, SeedPort.UNRELATED), (related_tag, SeedPort.UNKNOWN)):
+            with bootstrap_endpoints(other, listeners=[listener], origin_tag=tag):
+                await_state(start, other, state)
+
+
+def test_server_of_another_protocol_is_unrelated(configs, open_start):
+    own, other = configs
+    with open_raft_listener(other.raft_address) as server:
+        server.settimeout(WAIT_S)
+        start = open_start(own)
+        with server.accept()[0] as connection:
+            connection.sendall(b"HTTP/1.1 400 Bad Request")
+            await_state(start, other, SeedPort.UNRELATED)
 
 
 def test_proxy_that_closes_connections_proves_nothing(configs, open_start):
@@ -72,4 +128,4 @@ def test_proxy_that_closes_connections_proves_nothing(configs, open_start):
         for _ in range(3):
             with proxy.accept()[0] as connection:
                 connection.shutdown(socket.SHUT_RDWR)
-        assert start.read_seed_port(other.raft_address) is not SeedPort.DOWN
+        assert start.read_seed_port(other.raft_address) is SeedPort.UNKNOWN

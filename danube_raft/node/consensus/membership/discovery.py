@@ -349,7 +349,8 @@ class Discovery(Collaborator):
             if backup_id:
                 seeds = self._list_awaited_seeds()
                 sibling_addresses = tuple(seed for seed in seeds if now >= self._seed_reply_expires_at.get(seed, 0))
-        recipients = KeyRecipients(tuple(sorted(addresses)), sibling_addresses, backup_id)
+        source_cluster_id = self._nodes.configuration.source_cluster_id
+        recipients = KeyRecipients(tuple(sorted(addresses)), sibling_addresses, backup_id, source_cluster_id)
         if recipients != self._key_recipients:
             self._key_recipients = recipients
             self._state.outbox.append((SUPERVISOR, recipients))
