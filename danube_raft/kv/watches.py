@@ -363,8 +363,8 @@ class Watches:
     ) -> WatchOutput:
         """Return the frames that can be sent now, about one per watch. The frames of each watch are in order.
 
-        `max_bytes` limits their total size, counted once per receiver, and separately that of the saved frames.
-        `max_events` limits the past events scanned.
+        `max_bytes` limits their total size, counted once per receiver. Saved frames have a second budget of
+        `max_bytes`. `max_events` limits the past events scanned.
         Call this after entries were applied, after credit was added, and after a watch was added.
         """
         output = WatchOutput(frames=[], compacted=[], has_more=False)
