@@ -126,6 +126,11 @@ class Exchange(ABC):
     def is_blocked(self) -> bool:
         """Whether the response waits for the client to read."""
 
+    @property
+    @abstractmethod
+    def connection_unsent_bytes(self) -> int:
+        """The data of all responses on this connection that counts against `MAX_UNSENT_BYTES`."""
+
     def finish_with_parts(
         self, parts: Iterable[bytes], on_progress: Callable[[int], None], trailers: HeaderFields | None = None
     ) -> None:

@@ -70,6 +70,10 @@ class Http1Exchange(Exchange):
     def is_blocked(self) -> bool:
         return self.connection.is_paused
 
+    @property
+    def connection_unsent_bytes(self) -> int:
+        return self.connection.unsent_bytes
+
     def abort(self) -> None:
         if not self.is_finished:
             self.drop()

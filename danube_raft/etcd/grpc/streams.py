@@ -104,6 +104,10 @@ class Stream(Exchange):
     def is_blocked(self) -> bool:
         return self._queued_bytes > 0
 
+    @property
+    def connection_unsent_bytes(self) -> int:
+        return self.connection.unsent_bytes
+
     def abort(self) -> None:
         if not self.is_closed:
             # Unlike other codes, INTERNAL_ERROR lets etcd's Go client resume its watches.

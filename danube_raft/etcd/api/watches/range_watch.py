@@ -2,7 +2,8 @@
 
 The node checks the permission for exactly that key or range, at the start and whenever users change. If the
 connection to the node is lost or the node cannot serve, the watch restarts at the next revision, and the client notices
-only a pause. The node gets its credit back when the client has read the events, so a slow client fills no memory here.
+only a pause. The node gets its credit back when the client has read the events, which limits what a slow client holds
+here. With many watches that is not enough, so they pause and restart in the same way (`backlogs.py`).
 
 Clients resume from the revision in a header. So the client has received all events up to the revision of each header
 with events.
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
+from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Any, Final, Protocol
 
@@ -98,6 +100,7 @@ class WatchOwner(Protocol):
     watches_by_id: dict[int, RangeWatch]
     compacted_ids: set[int]
     watches_awaiting_credit: set[RangeWatch]
+    paused_watches: OrderedDict[RangeWatch, None]
     has_unread_responses: bool
     were_credentials_accepted: bool
     can_client_resume: bool
@@ -108,6 +111,8 @@ class WatchOwner(Protocol):
     def remove(self, watch: RangeWatch) -> None: ...
     def keep_only_id(self, watch: RangeWatch) -> None: ...
     def close_to_force_login(self, text: str) -> None: ...
+    def must_pause(self) -> bool: ...
+    def restart_paused_watch(self) -> None: ...
 
 
 class RangeWatch:
@@ -254,7 +259,7 @@ class RangeWatch:
         self._stream.were_credentials_accepted = True
         self._stream.write(first_frame[REPLY_REVISION], self.encoded_id, encoding.CREATED_RESPONSE)
         for reply in buffered_frames:
-            if not self._is_closed:
+            if not (self._is_closed or self in self._stream.paused_watches):
                 self._process_frame(reply)
 
     # ---------------------------------------------------------------- frames of the node
@@ -262,6 +267,7 @@ class RangeWatch:
     def _receive(self, reply: WireReply) -> None:
         if self.is_starting:
             self._release_start_limiter_slot()
+            self._stream.restart_paused_watch()
         if self._stream.is_closed:
             return
         if reply[REPLY_STATUS]:
@@ -305,10 +311,26 @@ class RangeWatch:
             self._cancel_or_restart(reply)
             return
         frame = read_watch_frame(reply[REPLY_RESULT:])
-        if isinstance(frame, EventsFrame):
+        events = self._unsent_events or (frame.events if isinstance(frame, EventsFrame) else ())
+        if events and self._stream.has_unread_responses and self._stream.must_pause():
+            self._pause(event_revision(events[0]))
+        elif isinstance(frame, EventsFrame):
             self._on_events(frame)
         else:
             self._on_progress_frame(frame, reply[REPLY_REVISION])
+
+    def _pause(self, first_unsent_revision: int) -> None:
+        """Close the watch at the node until the call restarts it."""
+        self._next_revision = first_unsent_revision
+        self._drop_unsent_events()
+        self._send_one_way(WatchCancelOp(watch=self.node_watch_id))
+        self._unregister()
+        self._stream.paused_watches[self] = None
+
+    def _drop_unsent_events(self) -> None:
+        self._unsent_events = []
+        self._shared_frame = None
+        self._large_revision = None
 
     def _on_progress_frame(self, progress_frame: ProgressFrame, store_revision: int) -> None:
         revision = progress_frame.revision
@@ -402,9 +424,7 @@ class RangeWatch:
     def _cancel_or_restart(self, reply: WireReply) -> None:
         """Cancel the watch, or restart it if a retry may succeed."""
         self._send_events(self._next_revision - 1)
-        self._unsent_events = []
-        self._shared_frame = None
-        self._large_revision = None
+        self._drop_unsent_events()
         if reply[REPLY_STATUS] == Compacted.code:
             # etcd's header has no revision here.
             oldest_revision = translate_error(reply).details + 1

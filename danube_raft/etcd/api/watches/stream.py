@@ -11,7 +11,7 @@ As in etcd, a compacted watch keeps its id until the client cancels it.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from typing import Any, Final
 
 from danube_raft.etcd.api import messages
@@ -53,6 +53,8 @@ class WatchStream:
         """Only the id of a compacted watch is kept, because the node does not count the watch's memory."""
         self.watches_awaiting_credit: set[RangeWatch] = set()
         """The watches whose events the client has not read yet."""
+        self.paused_watches: OrderedDict[RangeWatch, None] = OrderedDict()
+        """While there are any, a response is unread or a watch is starting. The end of either restarts the first."""
         self.has_unread_responses = False
         """Whether responses are queued because the client has not read them."""
         self.were_credentials_accepted = False
@@ -179,6 +181,7 @@ class WatchStream:
         if self.watches_by_id.pop(watch.id, None) is not None:
             self.start_limiter.shares.count(self.share_holder, -1)
         self.watches_awaiting_credit.discard(watch)
+        self.paused_watches.pop(watch, None)
         self._progress_notifier.unsubscribe(watch)
 
     def keep_only_id(self, watch: RangeWatch) -> None:
@@ -202,7 +205,19 @@ class WatchStream:
         self.has_unread_responses = False
         while self.watches_awaiting_credit:
             self.watches_awaiting_credit.pop().send_flow_control_credit()
+        if self.paused_watches:
+            self.restart_paused_watch()
         self._progress_notifier.notify_if_due()
+
+    def must_pause(self) -> bool:
+        """Whether the client is too far behind for more events."""
+        return self.has_unread_responses and self.start_limiter.backlogs.must_pause(self.call.exchange)
+
+    def restart_paused_watch(self) -> None:
+        """Restart one watch, if the client has room. Restarting all would fetch frames only to drop them again."""
+        if self.paused_watches and not self.must_pause():
+            watch, _ = self.paused_watches.popitem(last=False)
+            watch.start()
 
     def close(self) -> None:
         """Close all watches, because the call is over."""
@@ -218,6 +233,7 @@ class WatchStream:
         self.watches_by_id.clear()
         self.compacted_ids.clear()
         self.watches_awaiting_credit.clear()
+        self.paused_watches.clear()
         self._close_watches(watches)
 
     def _close_watches(self, watches: list[RangeWatch]) -> None:

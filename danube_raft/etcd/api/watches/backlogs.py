@@ -1,0 +1,38 @@
+"""Decides when a client is so far behind that its watches must pause.
+
+Credit limits the unread events of one watch, so a few hundred watches can still fill the buffers at which the port
+resets a call or closes a connection (`grpc/limits.py`). Shortly before that, each watch that gets another frame is
+paused instead. It restarts from the node's history when its client has read enough.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from danube_raft.etcd.grpc import limits
+from danube_raft.etcd.grpc.exchange import Exchange
+
+MIN_BACKLOG_BYTES = 1 << 20
+"""A connection with less unsent data never pauses, however much the others hold."""
+PAUSE_SHARE: Final = 15 / 16
+"""Of `MAX_UNSENT_BYTES`. A compaction can overtake a paused watch, so the pause begins as late as possible."""
+
+
+class Backlogs:
+    """The connections whose watches are behind. Each is known through one of its calls."""
+
+    def __init__(self) -> None:
+        self._exchanges_by_connection: dict[object, Exchange] = {}
+
+    def must_pause(self, exchange: Exchange) -> bool:
+        """Whether this call's connection has a backlog, and all backlogs together are near the limit."""
+        if not _has_backlog(exchange):
+            return False
+        exchanges = {key: each for key, each in self._exchanges_by_connection.items() if _has_backlog(each)}
+        exchanges[exchange.connection] = exchange
+        self._exchanges_by_connection = exchanges
+        return sum(each.connection_unsent_bytes for each in exchanges.values()) > PAUSE_SHARE * limits.MAX_UNSENT_BYTES
+
+
+def _has_backlog(exchange: Exchange) -> bool:
+    return not exchange.is_finished and exchange.connection_unsent_bytes > MIN_BACKLOG_BYTES

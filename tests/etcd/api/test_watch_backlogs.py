@@ -1,0 +1,175 @@
+"""Watches of clients that read slowly, against a model of the node."""
+
+import copy
+import random
+from itertools import count
+
+import pytest
+
+from danube_raft.etcd.api.watches import backlogs
+from danube_raft.etcd.grpc import limits
+from tests.etcd.api.fake_link import FakeNodeCall, record, reply_at, set_window
+from tests.support.etcd.http2_client import REQUEST, Client
+from tests.support.suite.seeds import series
+
+PATH = "/etcdserverpb.Watch/Watch"
+UNSENT_LIMIT_BYTES = 100_000
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    monkeypatch.setattr(limits, "MAX_UNSENT_BYTES", UNSENT_LIMIT_BYTES)
+    monkeypatch.setattr(backlogs, "MIN_BACKLOG_BYTES", 1_000)
+
+
+class NodeModel:
+    """Sends every watch the history from its start revision on, in frames of drawn sizes. It ignores credit."""
+
+    def __init__(self, link, rng):
+        self.events = []
+        self.revision = 1
+        self.restart_count = 0
+        self._rng = rng
+        self._ids = count(1)
+        self._senders = {}
+        link.watch = self._open
+        link.remove_watch = lambda watch_id: self._senders.pop(watch_id, None)
+
+    def write(self, key_count):
+        self.revision += 1
+        self.events += [(f"a{self.revision}/{index}", self.revision) for index in range(key_count)]
+
+    def step(self):
+        """Give each watch its next frame. Returns whether any had one."""
+        sent = [next(self._senders[watch_id]) for watch_id in list(self._senders) if watch_id in self._senders]
+        return any(sent)
+
+    def _open(self, user, op, arguments, on_frame, client_id):
+        self.restart_count += arguments.from_revision != 2
+        watch_id = next(self._ids)
+        self._senders[watch_id] = self._send(arguments.from_revision, on_frame)
+        return watch_id
+
+    def _send(self, from_revision, on_frame):
+        revision_at_open = self.revision
+        is_replaying = from_revision <= revision_at_open
+        position = sum(revision < from_revision for _, revision in self.events)
+        on_frame(reply_at(self.revision, 1, from_revision - 1))
+        yield True
+        while True:
+            events = self.events[position : position + self._rng.randint(1, 4)]
+            position += len(events)
+            if not events:
+                yield False
+                continue
+            last_revision = events[-1][1]
+            has_more = position < len(self.events) and self.events[position][1] == last_revision
+            wire_events = [(0, record(key, revision, bytes(100)), None) for key, revision in events]
+            on_frame(reply_at(self.revision, 0, wire_events, last_revision, has_more))
+            yield True
+            if is_replaying and last_revision >= revision_at_open and not has_more:
+                is_replaying = False
+                on_frame(reply_at(self.revision, 1, last_revision))
+                yield True
+
+
+def open_calls(connection_count):
+    """Watch calls on separate connections of one port, whose windows never limit them."""
+    calls = [FakeNodeCall(PATH)]
+    while len(calls) < connection_count:
+        call = copy.copy(calls[0])
+        call.client = Client(call.router.serve)
+        call.stream_id = call.client.request(headers=tuple((dict(REQUEST) | {":path": PATH}).items()), end=False)
+        calls.append(call)
+    for call in calls:
+        call.client.h2.increment_flow_control_window(1 << 30)
+        set_window(call, 1 << 30)
+    return calls
+
+
+def create_watches(call, watch_count):
+    for _ in range(watch_count):
+        call.send(create_request={"key": b"a", "range_end": b"b", "start_revision": 2})
+
+
+def set_reading(call, is_reading):
+    call.client.server.is_paused = not is_reading
+    call.client.server.resume()
+
+
+def take_events_by_watch(call):
+    events_by_watch = {}
+    for response in call.take_responses():
+        events = events_by_watch.setdefault(response.watch_id, [])
+        new_events = [(event.kv.key.decode(), event.kv.mod_revision) for event in response.events]
+        assert not (events and new_events and events[-1][1] == new_events[0][1]), "a revision was split"
+        events += new_events
+    return events_by_watch
+
+
+@pytest.mark.parametrize("seed", series(6, long=200))
+async def test_slow_clients_get_every_event_once_within_the_buffer_limit(seed):
+    rng = random.Random(seed)
+    calls = open_calls(rng.choice((1, 1, 3)))
+    node = NodeModel(calls[0].link, rng)
+    watch_count = rng.randint(40, 150) // len(calls)
+    for call in calls:
+        set_reading(call, False)
+
+    for step in range(50):
+        if step in (0, 10):
+            for call in calls:
+                create_watches(call, watch_count // 2)
+        node.write(rng.choice((1, 1, 2, 7)))
+        node.step()
+        assert sum(call.client.server.unsent_bytes for call in calls) <= UNSENT_LIMIT_BYTES * 1.05
+        if step > 25 and rng.random() < 0.3:
+            set_reading(rng.choice(calls), rng.random() < 0.5)
+
+    for call in calls:
+        set_reading(call, True)
+    while node.step():
+        pass
+    assert node.restart_count
+    for call in calls:
+        assert take_events_by_watch(call) == dict.fromkeys(range(watch_count // 2 * 2), node.events)
+        assert call.client.resets() == {}
+
+
+async def test_backlog_of_one_client_does_not_pause_a_client_that_is_barely_behind():
+    stalled_call, light_call = open_calls(2)
+    node = NodeModel(light_call.link, random.Random(1))
+    create_watches(stalled_call, 100)
+    set_reading(stalled_call, False)
+    for _ in range(20):
+        node.write(1)
+        node.step()
+    create_watches(light_call, 1)
+    while node.step():
+        pass
+
+    set_reading(light_call, False)
+    light_call.link.one_way_requests.clear()
+    for _ in range(3):
+        node.write(1)
+        node.step()
+    assert stalled_call.client.server.unsent_bytes > backlogs.PAUSE_SHARE * UNSENT_LIMIT_BYTES
+    assert light_call.link.one_way_requests == []
+
+
+async def test_canceled_watch_does_not_restart():
+    (call,) = open_calls(1)
+    node = NodeModel(call.link, random.Random(1))
+    create_watches(call, 100)
+    set_reading(call, False)
+    for _ in range(20):
+        node.write(1)
+        node.step()
+    assert [op for op, *_ in call.link.one_way_requests] == ["watch_cancel"] * 100
+
+    for watch_id in range(1, 100):
+        call.send(cancel_request={"watch_id": watch_id})
+    set_reading(call, True)
+    while node.step():
+        pass
+    assert (node.restart_count, take_events_by_watch(call)[0]) == (1, node.events)
