@@ -114,7 +114,7 @@ def build_handler(
             consensus = Consensus(boot, random.SystemRandom(), wall_clock_ms, counters)
             if keys is not None:
                 endpoints[AUTHENTICATOR] = Authenticator(port_context, counters, consensus.is_known_key)
-            origin_tag = choose_origin_tag(boot.bootstrap_record, boot.identity.node_id)
+            origin_tag = choose_origin_tag(boot.bootstrap_record)
             endpoints[PEERS] = PeerPort(port_context, boot.config, counters, keys, port_sockets[:-1], origin_tag)
         links = PeerLinks(context, counters, keys)
         endpoints[LINKS] = links

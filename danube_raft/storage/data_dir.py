@@ -365,7 +365,8 @@ class DataDir(LockedDir):
             renewed_at=recent_id_changes,
             key=self._generate_key(random_below),
         )
-        packed_configuration = pack_configuration(Configuration(configuration.members))
+        origin = configuration.keep_only_origin()
+        packed_configuration = pack_configuration(origin._replace(members=configuration.members))
         is_learner = False
         with suppress(Corrupt):
             old_bootstrap_record = self.read_bootstrap_record()

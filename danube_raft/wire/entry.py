@@ -161,6 +161,13 @@ class Configuration(NamedTuple):
         row = self.etcd_member(node_id)
         return () if row is None else row.peer_urls
 
+    def keep_only_origin(self) -> Configuration:
+        """Return what an added node stores for its origin tag (`node/transport/origin_tag.py`).
+
+        It has no `backup_id`, with which the node would pass for a restore and be admitted as one.
+        """
+        return Configuration(source_cluster_id=self.source_cluster_id or self.backup_id)
+
     @property
     def reservations(self) -> tuple[EtcdMember, ...]:
         """The rows whose nodes have yet to join."""
@@ -193,7 +200,7 @@ class BootstrapRecord(NamedTuple):
 
 def pack_configuration(configuration: Configuration) -> bytes:
     """Pack the payload of a configuration entry. Unused later fields are omitted, as in older releases."""
-    if configuration.backup_id:
+    if configuration.backup_id or configuration.source_cluster_id:
         return codec.pack(configuration)
     if configuration.replaced_cluster_ids:
         return codec.pack(configuration[:7] if configuration.recovery_ms else configuration[:6])

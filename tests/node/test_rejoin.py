@@ -9,6 +9,7 @@ from danube_raft.config import Config
 from danube_raft.errors import Corrupt, DiskFailed
 from danube_raft.node.boot import Boot, next_boot
 from danube_raft.node.rejoin import assign_new_id, ensure_identity
+from danube_raft.node.transport.origin_tag import choose_origin_tag
 from danube_raft.storage.data_dir import DataDir, SavedIdentity
 from danube_raft.storage.set_aside import DIR_NAME
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
@@ -72,6 +73,15 @@ def test_node_without_seeds_gets_new_id_if_it_knows_other_members(locked_dir):
     assign_new_id(make_config(locked_dir), locked_dir, LOSS_REASON)
     stored_record = locked_dir.read_bootstrap_record()
     assert unpack_configuration(stored_record.configuration) == members
+
+
+def test_new_id_keeps_the_origin_tag(locked_dir):
+    members = Configuration((MEMBER, MEMBER._replace(node_id=9)), backup_id=60)
+    bootstrap_record = BootstrapRecord(CLUSTER, NODE, pack_configuration(members), 1)
+    locked_dir._write_bootstrap_record(bootstrap_record)
+    (locked_dir.path / "log" / "CURRENT").write_text("damaged")
+    assign_new_id(make_config(locked_dir), locked_dir, LOSS_REASON)
+    assert choose_origin_tag(locked_dir.read_bootstrap_record()) == choose_origin_tag(bootstrap_record)
 
 
 @pytest.mark.parametrize("seeds", [(), (MEMBER.raft_addr,)])

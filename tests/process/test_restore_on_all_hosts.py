@@ -1,6 +1,7 @@
 """Real nodes that are all restored from one backup. tests/simulator/test_restores.py draws orders and faults."""
 
 import contextlib
+import shutil
 import signal
 import socket
 from functools import partial
@@ -11,7 +12,9 @@ import pytest
 from danube_raft import MetadataStore, Node
 from danube_raft.errors import ClusterReplaced, DanubeRaftError
 from danube_raft.node.bootstrap.restored import REPLY_WAIT_MS
+from danube_raft.node.key_delivery.listeners import fetch_origin_tag
 from danube_raft.node.transport import first_start
+from danube_raft.node.transport.origin_tag import NOT_RESTORED
 from danube_raft.storage.cluster_key_file import save_delivered_keys
 from danube_raft.wire.credentials import ClusterKey
 from tests.support.credentials.peer_ca import PeerCa
@@ -177,6 +180,32 @@ def test_restore_does_not_wait_for_a_frozen_seed_or_another_cluster(tmp_path, pr
             stranger.start()
         strangers[0].pause()
         serve_in_this_process(cluster, node)
+
+
+@pytest.mark.parametrize("is_restored", [True, False], ids=["restored", "new"])
+def test_added_member_shows_the_origin_of_its_cluster(tmp_path, is_restored):
+    with new_cluster(tmp_path, "key", nodes=2) as cluster:
+        founder, added = cluster.nodes
+        for node in cluster.nodes:
+            del node.environment["DANUBE_RAFT_EXPECT_DATA"]
+        founder.arguments = ()
+        if is_restored:
+            restore(founder, plant_backup(tmp_path / "saved"))
+        founder.start().stop()
+        founder.arguments = added.arguments
+        founder.start()
+        origin_tag = fetch_origin_tag(founder.raft_endpoint)
+        assert (origin_tag != NOT_RESTORED) == is_restored
+
+        added.spawn()
+        endpoint = f"unix:{founder.data_dir}/run/clients"
+        founder.run("members", "add", added.raft_endpoint, "--endpoints", endpoint, check=True)
+        assert fetch_origin_tag(added.raft_endpoint) == origin_tag
+
+        added.stop()
+        shutil.rmtree(added.data_dir)
+        added.spawn()
+        cluster.until(lambda: fetch_origin_tag(added.raft_endpoint) == origin_tag, "the tag of the replacement")
 
 
 def test_doctor_reports_two_restores_with_different_keys(tmp_path):

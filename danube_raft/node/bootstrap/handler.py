@@ -324,7 +324,7 @@ class Bootstrap(Handler):
         if reservation and not has_member_address:
             reservations = (EtcdMember(reservation.member_id),)
         packed_configuration = pack_bootstrap_configuration(
-            configuration.members, rows_with_several_urls(configuration), reservations
+            configuration.members, rows_with_several_urls(configuration), reservations, configuration.keep_only_origin()
         )
         record = BootstrapRecord(
             newest_info.cluster_id, newest_info.node_id, packed_configuration, self._wall_clock_ms()

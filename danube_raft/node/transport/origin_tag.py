@@ -1,6 +1,6 @@
 """The *origin tag* of a Raft port, which shows a node without its cluster key whether it may be a sibling.
 
-Invariant: the tag of a sibling's port is either this node's own tag or `UNKNOWN_ORIGIN` (`node/siblings.py`).
+Invariant: every member of a sibling has this node's own tag (`node/siblings.py`), however that member has joined.
 
 libzmq starts each connection with a signature, whose padding is the length of the socket's routing ID plus 1 (RFC 23,
 "Backwards Interoperability"). The tag is that length. It is not authenticated, so it only ends a wait or causes a
@@ -14,25 +14,22 @@ from danube_raft.wire.entry import BootstrapRecord, unpack_configuration
 NOT_RESTORED = 0
 """A port without a routing ID has this tag, as do the ports of all releases up to 0.10.0."""
 UNKNOWN_ORIGIN = 1
+"""Stands for a response without a tag."""
 MAX_TAG = 255
 SIGNATURE_BYTES = 10
 
 
 def compute_origin_tag(source_cluster_id: int, backup_id: int) -> int:
     """Return the tag of a cluster whose `Configuration` has these fields."""
-    if not backup_id:
-        return NOT_RESTORED
-    return UNKNOWN_ORIGIN + 1 + (source_cluster_id or backup_id) % (MAX_TAG - UNKNOWN_ORIGIN)
+    origin_id = source_cluster_id or backup_id
+    return UNKNOWN_ORIGIN + 1 + origin_id % (MAX_TAG - UNKNOWN_ORIGIN) if origin_id else NOT_RESTORED
 
 
-def choose_origin_tag(record: BootstrapRecord | None, node_id: int) -> int:
+def choose_origin_tag(record: BootstrapRecord | None) -> int:
     """Return the tag of this node's port, which opens before the node has loaded its log."""
     if record is None or not record.configuration:
         return NOT_RESTORED
     configuration = unpack_configuration(record.configuration)
-    # The record of a node that was added to a running cluster does not name that cluster's backup.
-    if not configuration.backup_id and configuration.member(node_id) is None:
-        return UNKNOWN_ORIGIN
     return compute_origin_tag(configuration.source_cluster_id, configuration.backup_id)
 
 

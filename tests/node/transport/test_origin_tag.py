@@ -15,7 +15,14 @@ from danube_raft.node.transport.origin_tag import (
 )
 from danube_raft.node.transport.peers import bootstrap_endpoints
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
-from danube_raft.wire.entry import VOTER, BootstrapRecord, Configuration, Member, pack_configuration
+from danube_raft.wire.entry import (
+    VOTER,
+    BootstrapRecord,
+    Configuration,
+    Member,
+    pack_configuration,
+    unpack_configuration,
+)
 from tests.support.nodes.ports import free_ports
 
 
@@ -43,9 +50,16 @@ def test_restores_use_all_tags_but_the_reserved_ones():
 
 def test_restores_of_one_cluster_have_one_tag():
     first, second = (build_record(source_cluster_id=50, backup_id=backup_id) for backup_id in (60, 61))
-    assert choose_origin_tag(first, 1) == choose_origin_tag(first, 2) == choose_origin_tag(second, 1) > UNKNOWN_ORIGIN
+    assert choose_origin_tag(first) == choose_origin_tag(second) > UNKNOWN_ORIGIN
 
 
-def test_only_a_founding_member_shows_that_it_was_not_restored():
-    assert choose_origin_tag(None, 1) == choose_origin_tag(build_record(), 1) == NOT_RESTORED
-    assert choose_origin_tag(build_record(), 2) == UNKNOWN_ORIGIN
+@pytest.mark.parametrize("source_cluster_id", [0, 50])
+def test_added_member_has_the_tag_of_its_cluster(source_cluster_id):
+    founder_record = build_record(source_cluster_id=source_cluster_id, backup_id=60)
+    origin = unpack_configuration(founder_record.configuration).keep_only_origin()
+    assert choose_origin_tag(BootstrapRecord(7, 1, pack_configuration(origin), 1)) == choose_origin_tag(founder_record)
+    assert not origin.backup_id
+
+
+def test_member_of_any_other_cluster_shows_that_it_was_not_restored():
+    assert choose_origin_tag(None) == choose_origin_tag(build_record()) == NOT_RESTORED

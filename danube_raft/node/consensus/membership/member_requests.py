@@ -251,7 +251,9 @@ class MemberRequests(Collaborator):
         self._member_changes.invited_addresses[new_node_info.node_id] = address
         if new_node_info.cluster_id != self._state.identity.cluster_id:
             configuration = pack_bootstrap_configuration(
-                core.configuration.members, rows_with_several_urls(core.configuration)
+                core.configuration.members,
+                rows_with_several_urls(core.configuration),
+                origin=core.configuration.keep_only_origin(),
             )
             invitation = peer.Invite(self._state.identity.cluster_id, configuration, LEARNER if as_learner else VOTER)
             self._queries.send(address, new_node_info.node_id, invitation)
