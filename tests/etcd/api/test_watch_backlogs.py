@@ -6,9 +6,10 @@ from itertools import count
 
 import pytest
 
-from danube_raft.etcd.api.watches import backlogs
+from danube_raft.errors import Overloaded
+from danube_raft.etcd.api.watches import backlogs, progress
 from danube_raft.etcd.grpc import limits
-from tests.etcd.api.fake_link import FakeNodeCall, record, reply_at, set_window
+from tests.etcd.api.fake_link import FakeNodeCall, error_reply, events_frame, record, reply_at, set_window
 from tests.support.etcd.http2_client import REQUEST, Client
 from tests.support.suite.seeds import series
 
@@ -122,7 +123,10 @@ async def test_slow_clients_get_every_event_once_within_the_buffer_limit(seed):
                 create_watches(call, watch_count // 2)
         node.write(rng.choice((1, 1, 2, 7)))
         node.step()
-        assert sum(call.client.server.unsent_bytes for call in calls) <= UNSENT_LIMIT_BYTES * 1.05
+        unsent_bytes = [call.client.server.unsent_bytes for call in calls]
+        assert max(unsent_bytes) <= UNSENT_LIMIT_BYTES
+        # Clients that have read nothing hold equal shares, which must fit the port's limit.
+        assert step > 25 or sum(unsent_bytes) <= UNSENT_LIMIT_BYTES * 288 / 256
         if step > 25 and rng.random() < 0.3:
             set_reading(rng.choice(calls), rng.random() < 0.5)
 
@@ -136,7 +140,8 @@ async def test_slow_clients_get_every_event_once_within_the_buffer_limit(seed):
         assert call.client.resets() == {}
 
 
-async def test_backlog_of_one_client_does_not_pause_a_client_that_is_barely_behind():
+@pytest.mark.parametrize("watch_count", [1, 50])
+async def test_stalled_client_does_not_pause_a_client_that_is_less_behind(watch_count):
     stalled_call, light_call = open_calls(2)
     node = NodeModel(light_call.link, random.Random(1))
     create_watches(stalled_call, 100)
@@ -144,7 +149,7 @@ async def test_backlog_of_one_client_does_not_pause_a_client_that_is_barely_behi
     for _ in range(20):
         node.write(1)
         node.step()
-    create_watches(light_call, 1)
+    create_watches(light_call, watch_count)
     while node.step():
         pass
 
@@ -173,3 +178,36 @@ async def test_canceled_watch_does_not_restart():
     while node.step():
         pass
     assert (node.restart_count, take_events_by_watch(call)[0]) == (1, node.events)
+
+
+async def test_failed_replays_do_not_overflow_the_buffer():
+    (call,) = open_calls(1)
+    create_watches(call, 40)
+    set_reading(call, False)
+    for frame in (reply_at(9, 1, 1), events_frame(2, value=bytes(5_000)), error_reply(Overloaded)):
+        for on_frame in call.link.watch_callbacks[:40]:
+            on_frame(frame)
+    call.client.step()
+    assert call.client.resets() == {}
+
+
+async def test_progress_does_not_overtake_the_events_that_a_pause_has_dropped(monkeypatch):
+    monkeypatch.setattr(progress, "MAX_WATCH_POSITIONS", 1)
+    (call,) = open_calls(1)
+    create_watches(call, 4)
+    on_frames = call.link.watch_callbacks
+    on_frames[1](error_reply(Overloaded))
+    for watch_id in (0, 2, 3):
+        on_frames[watch_id](reply_at(5, 1, 5))
+    set_reading(call, False)
+    on_frames[0](events_frame(6, value=bytes(95_000)))
+    on_frames[2](events_frame(6))
+
+    call.send(progress_request={})
+    *early_replies, last_reply = (on_reply for _, _, on_reply in call.link.requests)
+    for on_reply in early_replies:
+        on_reply(reply_at(6, (6,)))
+    call.send(cancel_request={"watch_id": 1})
+    last_reply(reply_at(6, (6,)))
+    set_reading(call, True)
+    assert [response.watch_id for response in call.take_responses() if not response.created] == [0, 1]

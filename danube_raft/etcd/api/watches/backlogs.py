@@ -25,13 +25,18 @@ class Backlogs:
         self._exchanges_by_connection: dict[object, Exchange] = {}
 
     def must_pause(self, exchange: Exchange) -> bool:
-        """Whether this call's connection has a backlog, and all backlogs together are near the limit."""
+        """Whether all backlogs together are near the limit, and this call's connection has more than an equal share.
+
+        A client that has stopped reading thus leaves the others their shares. The port closes its connection for room.
+        """
         if not _has_backlog(exchange):
             return False
         exchanges = {key: each for key, each in self._exchanges_by_connection.items() if _has_backlog(each)}
         exchanges[exchange.connection] = exchange
         self._exchanges_by_connection = exchanges
-        return sum(each.connection_unsent_bytes for each in exchanges.values()) > PAUSE_SHARE * limits.MAX_UNSENT_BYTES
+        total_bytes = sum(each.connection_unsent_bytes for each in exchanges.values())
+        limit_bytes = PAUSE_SHARE * limits.MAX_UNSENT_BYTES
+        return total_bytes > limit_bytes and exchange.connection_unsent_bytes > limit_bytes / len(exchanges)
 
 
 def _has_backlog(exchange: Exchange) -> bool:

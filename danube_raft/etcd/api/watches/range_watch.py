@@ -145,6 +145,8 @@ class RangeWatch:
         self._operation = _translate_watch(request)
         self._next_revision = min(request.start_revision, MAX_INTEGER)
         """The first revision that has not arrived completely; 0: the node chooses it. No store exceeds MAX_INTEGER."""
+        self._paused_revision = -1
+        """The first revision that the last pause has dropped."""
         self._store_revision_at_open = 0
         """The store's revision in the first frame; 0: that frame has not arrived."""
         self._oldest_revision = 0
@@ -307,21 +309,21 @@ class RangeWatch:
         )
 
     def _process_frame(self, reply: WireReply) -> None:
-        if reply[REPLY_STATUS]:
-            self._cancel_or_restart(reply)
-            return
-        frame = read_watch_frame(reply[REPLY_RESULT:])
+        frame = None if reply[REPLY_STATUS] else read_watch_frame(reply[REPLY_RESULT:])
         events = self._unsent_events or (frame.events if isinstance(frame, EventsFrame) else ())
         if events and self._stream.has_unread_responses and self._stream.must_pause():
             self._pause(event_revision(events[0]))
         elif isinstance(frame, EventsFrame):
             self._on_events(frame)
+        elif frame is None:
+            self._cancel_or_restart(reply)
         else:
             self._on_progress_frame(frame, reply[REPLY_REVISION])
 
     def _pause(self, first_unsent_revision: int) -> None:
         """Close the watch at the node until the call restarts it."""
         self._next_revision = first_unsent_revision
+        self._paused_revision = first_unsent_revision
         self._drop_unsent_events()
         self._send_one_way(WatchCancelOp(watch=self.node_watch_id))
         self._unregister()
@@ -389,6 +391,8 @@ class RangeWatch:
     def can_report_progress(self, revision: int) -> bool:
         """Whether a progress response may name this revision, up to which the node has sent all events."""
         if self._unsent_events and event_revision(self._unsent_events[0]) <= revision:
+            return False
+        if self.resume_revision <= self._paused_revision <= revision:
             return False
         return self.was_create_response_sent and self.min_progress_revision <= revision
 
