@@ -137,7 +137,8 @@ class Configuration(NamedTuple):
     `replaced_cluster_ids` are the clusters that recoveries have replaced with this one, newest first. `recovery_ms`
     orders the recoveries of one cluster (`node/consensus/peers/replacement_check.py`), and is 0 if unknown.
     In a cluster that was restored from a backup, `backup_id` is a hash of that file, and `source_cluster_id` identifies
-    the cluster that wrote it, if that is known (`node/siblings.py`). Both are 0 in other clusters.
+    the cluster that wrote it, if that is known (`node/siblings.py`). Both are 0 in other clusters. The bootstrap
+    record of an added node differs (`keep_only_origin`).
     """
 
     members: tuple[Member, ...] = ()

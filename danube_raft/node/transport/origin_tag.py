@@ -1,6 +1,7 @@
 """The *origin tag* of a Raft port, which shows a node without its cluster key whether it may be a sibling.
 
-Invariant: every member of a sibling has this node's own tag (`node/siblings.py`), however that member has joined.
+Invariant: a member of a sibling has this node's own tag or `UNKNOWN_ORIGIN` (`node/siblings.py`), unless it has joined
+while it ran release 0.10.0 or older, which knows no siblings.
 
 libzmq starts each connection with a signature, whose padding is the length of the socket's routing ID plus 1 (RFC 23,
 "Backwards Interoperability"). The tag is that length. It is not authenticated, so it only ends a wait or causes a
@@ -14,7 +15,7 @@ from danube_raft.wire.entry import BootstrapRecord, unpack_configuration
 NOT_RESTORED = 0
 """A port without a routing ID has this tag, as do the ports of all releases up to 0.10.0."""
 UNKNOWN_ORIGIN = 1
-"""Stands for a response without a tag."""
+"""The tag of a node that has lost its log and its bootstrap record. It also stands for a response without a tag."""
 MAX_TAG = 255
 SIGNATURE_BYTES = 10
 
@@ -30,6 +31,8 @@ def choose_origin_tag(record: BootstrapRecord | None) -> int:
     if record is None or not record.configuration:
         return NOT_RESTORED
     configuration = unpack_configuration(record.configuration)
+    if not configuration.members:
+        return UNKNOWN_ORIGIN
     return compute_origin_tag(configuration.source_cluster_id, configuration.backup_id)
 
 

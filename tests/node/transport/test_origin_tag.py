@@ -57,9 +57,14 @@ def test_restores_of_one_cluster_have_one_tag():
 def test_added_member_has_the_tag_of_its_cluster(source_cluster_id):
     founder_record = build_record(source_cluster_id=source_cluster_id, backup_id=60)
     origin = unpack_configuration(founder_record.configuration).keep_only_origin()
-    assert choose_origin_tag(BootstrapRecord(7, 1, pack_configuration(origin), 1)) == choose_origin_tag(founder_record)
+    added_record = build_record(source_cluster_id=origin.source_cluster_id)
+    assert choose_origin_tag(added_record) == choose_origin_tag(founder_record)
     assert not origin.backup_id
 
 
 def test_member_of_any_other_cluster_shows_that_it_was_not_restored():
     assert choose_origin_tag(None) == choose_origin_tag(build_record()) == NOT_RESTORED
+
+
+def test_node_that_has_lost_its_record_has_an_unknown_origin():
+    assert choose_origin_tag(BootstrapRecord(7, 1, pack_configuration(Configuration()), 1)) == UNKNOWN_ORIGIN
