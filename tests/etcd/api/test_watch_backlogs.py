@@ -5,10 +5,12 @@ import random
 from itertools import count
 
 import pytest
+from h2.errors import ErrorCodes
 
 from danube_raft.errors import Overloaded
-from danube_raft.etcd.api.watches import backlogs, progress
+from danube_raft.etcd.api.watches import backlogs, progress, stream
 from danube_raft.etcd.grpc import limits
+from tests.etcd.api.event_loop import next_iteration, wait_until
 from tests.etcd.api.fake_link import FakeNodeCall, error_reply, events_frame, record, reply_at, set_window
 from tests.support.etcd.http2_client import REQUEST, Client
 from tests.support.suite.seeds import series
@@ -178,6 +180,26 @@ async def test_canceled_watch_does_not_restart():
     while node.step():
         pass
     assert (node.restart_count, take_events_by_watch(call)[0]) == (1, node.events)
+
+
+async def test_paused_call_is_reset_once_its_client_stops_reading(monkeypatch):
+    monkeypatch.setattr(stream, "STALL_CHECK_INTERVAL_S", 0)
+    (call,) = open_calls(1)
+    server = call.client.server
+    node = NodeModel(call.link, random.Random(1))
+    create_watches(call, 100)
+    set_reading(call, False)
+    for _ in range(20):
+        node.write(1)
+        node.step()
+
+    for _ in range(4 * stream.MAX_STALLED_CHECKS):
+        await next_iteration()
+    assert server.unsent_bytes
+    server.refresh_rate_limits()
+    await wait_until(lambda: not server.unsent_bytes)
+    call.client.step()
+    assert call.client.resets() == {call.stream_id: ErrorCodes.INTERNAL_ERROR}
 
 
 async def test_failed_replays_do_not_overflow_the_buffer():

@@ -27,7 +27,7 @@ class Backlogs:
     def must_pause(self, exchange: Exchange) -> bool:
         """Whether all backlogs together are near the limit, and this call's connection has more than an equal share.
 
-        A client that has stopped reading thus leaves the others their shares. The port closes its connection for room.
+        A slow client thus leaves the others their shares. If they need that room, the port closes its connection.
         """
         if not _has_backlog(exchange):
             return False

@@ -112,6 +112,7 @@ class WatchOwner(Protocol):
     def keep_only_id(self, watch: RangeWatch) -> None: ...
     def close_to_force_login(self, text: str) -> None: ...
     def must_pause(self) -> bool: ...
+    def add_paused_watch(self, watch: RangeWatch) -> None: ...
     def restart_paused_watch(self) -> None: ...
 
 
@@ -327,7 +328,7 @@ class RangeWatch:
         self._drop_unsent_events()
         self._send_one_way(WatchCancelOp(watch=self.node_watch_id))
         self._unregister()
-        self._stream.paused_watches[self] = None
+        self._stream.add_paused_watch(self)
 
     def _drop_unsent_events(self) -> None:
         self._unsent_events = []

@@ -11,6 +11,7 @@ As in etcd, a compacted watch keeps its id until the client cancels it.
 
 from __future__ import annotations
 
+import asyncio
 from collections import OrderedDict, deque
 from typing import Any, Final
 
@@ -34,6 +35,11 @@ MAX_CANCELS_IN_FLIGHT: Final = 10_000
 A client that reconnects must not create watches faster than its old ones are canceled, or a full node refuses them."""
 MAX_QUEUED_RESPONSES: Final = 40_000
 """Create and cancel requests of one call that await their response, beyond one per watch. One more fails the call."""
+STALL_CHECK_INTERVAL_S = 1.0
+MAX_STALLED_CHECKS: Final = 5
+"""A call with paused watches is reset if its client has stopped reading, because it would hold its buffer forever.
+
+A client that is short of CPU can read nothing for a second or two."""
 GO_CLIENT_HEADER: Final = "client-api-version"
 """The metadata that etcd's Go client adds to every call."""
 
@@ -63,6 +69,7 @@ class WatchStream:
         """Whether the client is known to log in again and resume its watches when the call fails."""
 
         self._next_id = 0
+        self._stall_timer: asyncio.TimerHandle | None = None
         self._response_queue: deque[RangeWatch | dict[str, Any]] = deque()
         """In the order of the requests: watches that have not sent `created`, and the fields of other responses."""
         self._progress_notifier = ProgressNotifier(self)
@@ -212,6 +219,23 @@ class WatchStream:
     def must_pause(self) -> bool:
         """Whether the client is too far behind for more events."""
         return self.has_unread_responses and self.start_limiter.backlogs.must_pause(self.call.exchange)
+
+    def add_paused_watch(self, watch: RangeWatch) -> None:
+        """Keep a watch until the client has room for it."""
+        self.paused_watches[watch] = None
+        if self._stall_timer is None:
+            self._check_for_stall(0)
+
+    def _check_for_stall(self, stalled_count: int) -> None:
+        self._stall_timer = None
+        if not self.paused_watches:
+            return
+        stalled_count = stalled_count + 1 if self.call.exchange.is_client_stalled else 0
+        if stalled_count >= MAX_STALLED_CHECKS:
+            self.call.exchange.abort()
+        else:
+            loop = asyncio.get_running_loop()
+            self._stall_timer = loop.call_later(STALL_CHECK_INTERVAL_S, self._check_for_stall, stalled_count)
 
     def restart_paused_watch(self) -> None:
         """Restart one watch, if the client has room. Restarting all would fetch frames only to drop them again."""
