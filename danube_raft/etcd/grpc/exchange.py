@@ -131,11 +131,6 @@ class Exchange(ABC):
     def connection_unsent_bytes(self) -> int:
         """The data of all responses on this connection that counts against `MAX_UNSENT_BYTES`."""
 
-    @property
-    def is_client_stalled(self) -> bool:
-        """Whether the client has read nothing for a second. Over HTTP/1.1, only `SLOW_READER_TIMEOUT_S` applies."""
-        return False
-
     def finish_with_parts(
         self, parts: Iterable[bytes], on_progress: Callable[[int], None], trailers: HeaderFields | None = None
     ) -> None:

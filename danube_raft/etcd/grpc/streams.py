@@ -108,10 +108,6 @@ class Stream(Exchange):
     def connection_unsent_bytes(self) -> int:
         return self.connection.unsent_bytes
 
-    @property
-    def is_client_stalled(self) -> bool:
-        return self.connection.is_client_stalled
-
     def abort(self) -> None:
         if not self.is_closed:
             # Unlike other codes, INTERNAL_ERROR lets etcd's Go client resume its watches.
@@ -262,8 +258,6 @@ class Streams:
         """Whether response data has been sent since the last ping."""
         self.has_sent_queued_data = False
         """Whether queued data has been sent since the last check."""
-        self.is_client_stalled = False
-        """Whether responses were queued at the last check, and the client had read nothing since the check before."""
         self.on_blocked: Callable[[], None] = ignore
         """Called when response data stays queued, which can happen without any traffic."""
 
