@@ -131,6 +131,10 @@ class Exchange(ABC):
     def connection_unsent_bytes(self) -> int:
         """The data of all responses on this connection that counts against `MAX_UNSENT_BYTES`."""
 
+    def check_for_stall(self) -> bool:
+        """Whether data is queued, and none has left since the last check. HTTP/1.1 relies on its timeout instead."""
+        return False
+
     def finish_with_parts(
         self, parts: Iterable[bytes], on_progress: Callable[[int], None], trailers: HeaderFields | None = None
     ) -> None:

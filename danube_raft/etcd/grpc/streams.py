@@ -50,6 +50,7 @@ class Stream(Exchange):
     __slots__ = (
         "_final_frame",
         "_has_sent_headers",
+        "_has_sent_queued_data",
         "_partial_message_bytes",
         "_queue",
         "_queued_bytes",
@@ -80,6 +81,7 @@ class Stream(Exchange):
         self._final_frame: bytes | None = None
         """The final frame, set once the response is complete."""
         self._has_sent_headers = False
+        self._has_sent_queued_data = False
         self._partial_message_bytes = 0
 
     def has_large_backlog(self) -> bool:
@@ -107,6 +109,11 @@ class Stream(Exchange):
     @property
     def connection_unsent_bytes(self) -> int:
         return self.connection.unsent_bytes
+
+    def check_for_stall(self) -> bool:
+        is_stalled = self.is_blocked and not self._has_sent_queued_data
+        self._has_sent_queued_data = False
+        return is_stalled
 
     def abort(self) -> None:
         if not self.is_closed:
@@ -215,6 +222,7 @@ class Stream(Exchange):
             connection.window -= size
             self.window -= size
             self._queued_bytes -= size
+            self._has_sent_queued_data = True
             connection.unsent_bytes -= size
             connection.has_sent_since_ping = True
             connection.has_sent_queued_data = True

@@ -135,6 +135,7 @@ VALUES = {
     "Control frames of a connection": [grpc_limits.MAX_CONTROL_FRAMES_PER_S],
     "TLS handshake, and then the first request": [grpc_limits.PREFACE_TIMEOUT_S],
     "Client that does not read": [grpc_limits.SLOW_READER_TIMEOUT_S, turns.STALL_TIMEOUT_S],
+    "gRPC client that does not read a full watch call": [stream.MAX_STALLED_CHECKS * stream.STALL_CHECK_INTERVAL_S],
     "Unreachable client": [grpc_limits.UNREACHABLE_TIMEOUT_S],
     # Clients and tools
     "Python mirror": [MAX_MIRROR_BYTES],

@@ -10,12 +10,13 @@ from h2.errors import ErrorCodes
 from danube_raft.errors import Overloaded
 from danube_raft.etcd.api.watches import backlogs, progress, stream
 from danube_raft.etcd.grpc import limits
-from tests.etcd.api.event_loop import next_iteration, wait_until
+from tests.etcd.api.event_loop import next_iteration
 from tests.etcd.api.fake_link import FakeNodeCall, error_reply, events_frame, record, reply_at, set_window
 from tests.support.etcd.http2_client import REQUEST, Client
 from tests.support.suite.seeds import series
 
 PATH = "/etcdserverpb.Watch/Watch"
+HEADERS = tuple((dict(REQUEST) | {":path": PATH}).items())
 UNSENT_LIMIT_BYTES = 100_000
 
 
@@ -82,7 +83,7 @@ def open_calls(connection_count):
     while len(calls) < connection_count:
         call = copy.copy(calls[0])
         call.client = Client(call.router.serve)
-        call.stream_id = call.client.request(headers=tuple((dict(REQUEST) | {":path": PATH}).items()), end=False)
+        call.stream_id = call.client.request(headers=HEADERS, end=False)
         calls.append(call)
     for call in calls:
         call.client.h2.increment_flow_control_window(1 << 30)
@@ -182,24 +183,52 @@ async def test_canceled_watch_does_not_restart():
     assert (node.restart_count, take_events_by_watch(call)[0]) == (1, node.events)
 
 
-async def test_paused_call_is_reset_once_its_client_stops_reading(monkeypatch):
-    monkeypatch.setattr(stream, "STALL_CHECK_INTERVAL_S", 0)
-    (call,) = open_calls(1)
-    server = call.client.server
-    node = NodeModel(call.link, random.Random(1))
-    create_watches(call, 100)
-    set_reading(call, False)
+def fall_behind(node, *calls):
+    """Fill the buffers of calls whose clients read nothing."""
+    for call in calls:
+        create_watches(call, 100)
+        set_window(call, 0)
     for _ in range(20):
         node.write(1)
         node.step()
 
+
+async def run_stall_checks(before_each):
     for _ in range(4 * stream.MAX_STALLED_CHECKS):
+        before_each()
         await next_iteration()
-    assert server.unsent_bytes
-    server.refresh_rate_limits()
-    await wait_until(lambda: not server.unsent_bytes)
-    call.client.step()
-    assert call.client.resets() == {call.stream_id: ErrorCodes.INTERNAL_ERROR}
+
+
+async def test_paused_call_is_reset_once_its_client_stops_reading(monkeypatch):
+    monkeypatch.setattr(stream, "STALL_CHECK_INTERVAL_S", 0)
+    (call,) = open_calls(1)
+    fall_behind(NodeModel(call.link, random.Random(1)), call)
+    client = call.client
+    other_call = copy.copy(call)
+    other_call.stream_id = client.request(headers=HEADERS, end=False)
+    client.h2.increment_flow_control_window(1 << 20, other_call.stream_id)
+    # The window is negative by what the client has received before.
+    client.h2.increment_flow_control_window(1 - client.server.streams[call.stream_id].window, call.stream_id)
+
+    def read_one_byte():
+        client.h2.increment_flow_control_window(1, call.stream_id)
+        client.step()
+
+    await run_stall_checks(read_one_byte)
+    assert client.resets() == {}
+    await run_stall_checks(lambda: other_call.send(create_request={"key": b"a", "start_revision": -1}))
+    assert client.resets() == {call.stream_id: ErrorCodes.INTERNAL_ERROR}
+
+
+async def test_paused_watches_restart_when_another_client_has_left(monkeypatch):
+    monkeypatch.setattr(stream, "STALL_CHECK_INTERVAL_S", 0)
+    leaving_call, call = open_calls(2)
+    node = NodeModel(call.link, random.Random(1))
+    fall_behind(node, leaving_call, call)
+    leaving_call.client.server.connection_lost()
+    await run_stall_checks(call.client.step)
+    assert node.restart_count
+    assert call.client.resets() == {}
 
 
 async def test_failed_replays_do_not_overflow_the_buffer():

@@ -224,18 +224,23 @@ class WatchStream:
         """Keep a watch until the client has room for it."""
         self.paused_watches[watch] = None
         if self._stall_timer is None:
-            self._check_for_stall(0)
+            self._schedule_stall_check(0)
+
+    def _schedule_stall_check(self, stalled_count: int) -> None:
+        loop = asyncio.get_running_loop()
+        self._stall_timer = loop.call_later(STALL_CHECK_INTERVAL_S, self._check_for_stall, stalled_count)
 
     def _check_for_stall(self, stalled_count: int) -> None:
         self._stall_timer = None
+        # Other connections may have made room.
+        self.restart_paused_watch()
         if not self.paused_watches:
             return
-        stalled_count = stalled_count + 1 if self.call.exchange.is_client_stalled else 0
-        if stalled_count >= MAX_STALLED_CHECKS:
+        is_stalled = self.call.exchange.check_for_stall() and self.must_pause()
+        if is_stalled and stalled_count + 1 >= MAX_STALLED_CHECKS:
             self.call.exchange.abort()
         else:
-            loop = asyncio.get_running_loop()
-            self._stall_timer = loop.call_later(STALL_CHECK_INTERVAL_S, self._check_for_stall, stalled_count)
+            self._schedule_stall_check(stalled_count + 1 if is_stalled else 0)
 
     def restart_paused_watch(self) -> None:
         """Restart one watch, if the client has room. Restarting all would fetch frames only to drop them again."""
