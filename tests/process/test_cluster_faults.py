@@ -147,6 +147,7 @@ def run_round(case, cluster, history):
     cluster.await_converged()
     await_more_writes(cluster, history)
     term = cluster.term()
+    earlier_transfer_count = count_link_transfers(cluster)
     started_at = time.monotonic()
     undo = case.inject(cluster)
     injected_at = time.monotonic()
@@ -163,6 +164,9 @@ def run_round(case, cluster, history):
     )
     await_more_writes(cluster, history)
     new_term = cluster.term()
+    if case.proxied and not case.new_term:
+        # A leader hands over when a link has been cut for 3 s, which is about as long as these faults last.
+        term += count_link_transfers(cluster) - earlier_transfer_count
     assert case.new_term is None or (new_term > term) is case.new_term, f"term {new_term} after {term}"
     first_write_at = history.next_write(injected_at)
     failover_clients_wrote_at = history.time_when_all_wrote(history.failover_clients, injected_at)
@@ -170,6 +174,10 @@ def run_round(case, cluster, history):
     return Fault(started_at, repair_started_at, repaired_at), RecoveryTimes(
         first_write_at - started_at, failover_clients_wrote_at - started_at, all_nodes_wrote_at - repair_started_at
     )
+
+
+def count_link_transfers(cluster):
+    return sum(node.count_in_log("transferring leadership: .* has better links") for node in cluster.nodes)
 
 
 def await_more_writes(cluster, history):
