@@ -73,7 +73,7 @@ class Cluster:
             queue.work_window.record_busy_time(self.now, ended_at)
             if origin == node and (batch := queue.pop_applied(seq, self.now)):
                 queue.work_window.record_work(batch.work, len(batch.commands), duration_ns)
-                queue.record_latencies([batch], committed_at, ended_at)
+                queue.record_latencies([batch], committed_at, ended_at, len(self.queues))
                 for _, request in batch.list_requests():
                     self._complete(request, ended_at)
 
@@ -86,7 +86,7 @@ class Cluster:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", series(8, long=200))
+@pytest.mark.parametrize("seed", series((*range(8), 1799162507), long=200))
 def test_light_user_is_served_at_every_node_beside_heavy_work(seed):
     rng = random.Random(seed)
     ns_per_work = rng.randint(300, 2_000)
@@ -181,7 +181,7 @@ def test_burst_after_idle_time_does_not_pause():
 def test_replay_at_the_start_causes_no_pause(tmp_path):
     writes = SteppedKv(tmp_path).kv.writes
     writes.record_latencies(committed_at=0, started_at=0, ended_at=20_000)
-    writes.batches.work_window.start_pause()
+    writes.batches.work_window.start_pause(50_000, member_count=3, now=20_000)
     assert not writes.batches.work_window.is_paused(50_000, now=20_000)
 
 

@@ -461,12 +461,12 @@ class BatchQueue:
         assert self.waiting_commands >= 0, "each command is counted once"
         assert self.waiting_bytes >= 0, "each command is counted once"
 
-    def record_latencies(self, batches: list[Batch], committed_at: int, now: int) -> None:
-        """Record the latency of applied batches, and log their slow requests."""
+    def record_latencies(self, batches: list[Batch], committed_at: int, now: int, member_count: int) -> None:
+        """Record the latency of applied batches, log their slow requests, and pause after their work."""
         for batch in batches:
             self.work_window.commit_latency_ms = committed_at - batch.proposed_at
             if batch.work:
-                self.work_window.start_pause()
+                self.work_window.start_pause(batch.work, member_count, now)
 
             duration_ms = now - batch.arrived_at
             previous_count = self._command_count_by_latency_ms.get(duration_ms, 0)

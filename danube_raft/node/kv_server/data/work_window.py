@@ -8,6 +8,8 @@ writes and linearizable reads wait for it, on every node. Such writes must there
 - The work is an estimate, so each large batch measures how long a unit of it takes.
 - The work pauses until this node has been idle for a fifth of the time. Otherwise a replica that is
   only slightly slower would fall behind without limit.
+- The other nodes can keep such a replica busy for longer than that. Its pauses therefore leave it at least half of an
+  equal share of the time, or its users would starve.
 """
 
 from __future__ import annotations
@@ -46,6 +48,8 @@ class WorkWindow:
         self._ns_per_work = NOMINAL_NS_PER_WORK
         self._rested_at = 0
         """When the idle time will have made up for all entries that were applied."""
+        self._own_pause_ends_at = 0
+        """The end of the longest pause that this node's own work justifies."""
 
     def has_space(self, used_work: int, disk_latency_ms: int) -> bool:
         """Whether more work may follow `used_work`. The addition itself may overshoot."""
@@ -69,7 +73,9 @@ class WorkWindow:
         rested_at = max(self._rested_at, started_at - MAX_SAVED_IDLE_MS) + busy_ms + busy_ms // BUSY_MS_PER_IDLE_MS
         self._rested_at = min(rested_at, ended_at + MAX_PAUSE_MS)
 
-    def start_pause(self) -> None:
+    def start_pause(self, work: int, member_count: int, now: int) -> None:
         """Pause after work of this node's own. A pause after every entry would let other nodes starve its users."""
+        pause_ms = (2 * member_count - 1) * work * self._ns_per_work // 1_000_000
+        self._own_pause_ends_at = min(max(self._own_pause_ends_at, now) + pause_ms, self._rested_at)
         # The node stays idle while the next batch commits.
-        self.paused_until = self._rested_at - self.commit_latency_ms
+        self.paused_until = self._own_pause_ends_at - self.commit_latency_ms

@@ -251,7 +251,8 @@ class WriteService(Service):
         if ended_at > started_at and self._replica.caught_up:
             self.batches.work_window.record_busy_time(started_at, ended_at)
         if self._completed_batches:
-            self.batches.record_latencies(self._completed_batches, committed_at, ended_at)
+            member_count = len(self._replica.machine.member_ids)
+            self.batches.record_latencies(self._completed_batches, committed_at, ended_at, member_count)
             self._completed_batches.clear()
 
     def _respond_to_batch(self, batch: Batch, results: Sequence[Result]) -> None:
