@@ -32,6 +32,7 @@ class Cluster:
         self._link_free_at, self._numbers, self._real_work, self._on_done = 0, count(), {}, {}
         self._unapplied = [deque() for _ in ns_per_work]
         self._busy_until = [0] * len(ns_per_work)
+        self._carried_ns = [0] * len(ns_per_work)
 
     def _create_queue(self):
         queue = BatchQueue(CONFIG, SlowRequestLog(CONFIG), lambda request, _: self.failures.append(request))
@@ -69,7 +70,8 @@ class Cluster:
         while entries and max(entries[0][0], self._busy_until[node]) <= self.now:
             committed_at, origin, seq, work = entries.popleft()
             duration_ns = work * self._ns_per_work[node]
-            self._busy_until[node] = ended_at = self.now + duration_ns // 1_000_000
+            duration_ms, self._carried_ns[node] = divmod(self._carried_ns[node] + duration_ns, 1_000_000)
+            self._busy_until[node] = ended_at = self.now + duration_ms
             queue.work_window.record_busy_time(self.now, ended_at)
             if origin == node and (batch := queue.pop_applied(seq, self.now)):
                 queue.work_window.record_work(batch.work, len(batch.commands), duration_ns)
@@ -86,7 +88,7 @@ class Cluster:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", series((*range(8), 1799162507), long=200))
+@pytest.mark.parametrize("seed", series((*range(8), 1799162507, 1799162612, 1799162714), long=200))
 def test_light_user_is_served_at_every_node_beside_heavy_work(seed):
     rng = random.Random(seed)
     ns_per_work = rng.randint(300, 2_000)

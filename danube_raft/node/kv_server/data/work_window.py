@@ -46,7 +46,7 @@ class WorkWindow:
         """The time from the proposal of this node's last batch to its commit."""
         self.paused_until = 0
         self._ns_per_work = NOMINAL_NS_PER_WORK
-        self._rested_at = 0
+        self._rested_at = 0.0
         """When the idle time will have made up for all entries that were applied."""
         self._own_pause_ends_at = 0
         """The end of the longest pause that this node's own work justifies."""
@@ -70,12 +70,12 @@ class WorkWindow:
     def record_busy_time(self, started_at: int, ended_at: int) -> None:
         """Record a period in which entries were applied, whichever node has proposed them."""
         busy_ms = ended_at - started_at
-        rested_at = max(self._rested_at, started_at - MAX_SAVED_IDLE_MS) + busy_ms + busy_ms // BUSY_MS_PER_IDLE_MS
+        rested_at = max(self._rested_at, started_at - MAX_SAVED_IDLE_MS) + busy_ms + busy_ms / BUSY_MS_PER_IDLE_MS
         self._rested_at = min(rested_at, ended_at + MAX_PAUSE_MS)
 
     def start_pause(self, work: int, member_count: int, now: int) -> None:
         """Pause after work of this node's own. A pause after every entry would let other nodes starve its users."""
         pause_ms = (2 * member_count - 1) * work * self._ns_per_work // 1_000_000
-        self._own_pause_ends_at = min(max(self._own_pause_ends_at, now) + pause_ms, self._rested_at)
+        self._own_pause_ends_at = min(max(self._own_pause_ends_at, now) + pause_ms, int(self._rested_at))
         # The node stays idle while the next batch commits.
         self.paused_until = self._own_pause_ends_at - self.commit_latency_ms
