@@ -132,7 +132,7 @@ class Exchange(ABC):
         """The data of all responses on this connection that counts against `MAX_UNSENT_BYTES`."""
 
     def check_for_stall(self) -> bool:
-        """Whether data is queued, and none has left since the last check. HTTP/1.1 relies on its timeout instead."""
+        """Whether the client has accepted none of the queued data since the last check. HTTP/1.1 has a timeout."""
         return False
 
     def finish_with_parts(

@@ -67,8 +67,6 @@ class Http2(Streams):
         self._control_frame_count = 0
         """Control frames received since the last check."""
         self._remaining_rst_stream_budget = limits.MAX_STREAM_RESET_BURST
-        self._is_client_stalled = False
-        """Whether responses were queued at the last check, and the client had read nothing since the check before."""
 
         self._request_handler = serve
         self._header_decoder = HeaderDecoder()
@@ -102,13 +100,13 @@ class Http2(Streams):
         self._remaining_rst_stream_budget = min(
             self._remaining_rst_stream_budget + limits.MAX_STREAM_RESETS_PER_S, limits.MAX_STREAM_RESET_BURST
         )
-        self._is_client_stalled = self.unsent_bytes > 0 and not self.has_sent_queued_data
+        self.is_client_stalled = self.unsent_bytes > 0 and not self.has_sent_queued_data
         self.has_sent_queued_data = False
-        return self._remaining_rst_stream_budget == limits.MAX_STREAM_RESET_BURST and not self._is_client_stalled
+        return self._remaining_rst_stream_budget == limits.MAX_STREAM_RESET_BURST and not self.is_client_stalled
 
     def _is_send_queue_full(self) -> bool:
         """Whether too much response data is queued for the client."""
-        if self._is_client_stalled:
+        if self.is_client_stalled:
             return self.unsent_bytes > limits.MAX_STALLED_UNSENT_BYTES
         return self.unsent_bytes > limits.MAX_UNSENT_BYTES
 

@@ -111,7 +111,9 @@ class Stream(Exchange):
         return self.connection.unsent_bytes
 
     def check_for_stall(self) -> bool:
-        is_stalled = self.is_blocked and not self._has_sent_queued_data
+        # With an open window, a stream may only be waiting behind another that the client reads.
+        is_unread = self.window <= 0 or self.connection.is_client_stalled
+        is_stalled = self.is_blocked and is_unread and not self._has_sent_queued_data
         self._has_sent_queued_data = False
         return is_stalled
 
@@ -266,6 +268,8 @@ class Streams:
         """Whether response data has been sent since the last ping."""
         self.has_sent_queued_data = False
         """Whether queued data has been sent since the last check."""
+        self.is_client_stalled = False
+        """Whether responses were queued at the last check, and the client had read nothing since the check before."""
         self.on_blocked: Callable[[], None] = ignore
         """Called when response data stays queued, which can happen without any traffic."""
 

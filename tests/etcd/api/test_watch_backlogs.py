@@ -220,6 +220,32 @@ async def test_paused_call_is_reset_once_its_client_stops_reading(monkeypatch):
     assert client.resets() == {call.stream_id: ErrorCodes.INTERNAL_ERROR}
 
 
+async def test_call_that_waits_behind_another_is_reset_only_if_the_client_reads_neither(monkeypatch):
+    monkeypatch.setattr(stream, "STALL_CHECK_INTERVAL_S", 0)
+    (call,) = open_calls(1)
+    client = call.client
+    other_call = copy.copy(call)
+    other_call.stream_id = client.request(headers=HEADERS, end=False)
+    node = NodeModel(call.link, random.Random(1))
+    for each in (call, other_call):
+        create_watches(each, 50)
+    client.server.window = 0
+    for _ in range(20):
+        node.write(1)
+        node.step()
+
+    def read_from_connection(size):
+        client.server.window = size
+        client.server.resume()
+        client.server.refresh_rate_limits()
+        client.step()
+
+    await run_stall_checks(lambda: read_from_connection(1))
+    assert client.resets() == {}
+    await run_stall_checks(lambda: read_from_connection(0))
+    assert client.resets()
+
+
 async def test_paused_watches_restart_when_another_client_has_left(monkeypatch):
     monkeypatch.setattr(stream, "STALL_CHECK_INTERVAL_S", 0)
     leaving_call, call = open_calls(2)
