@@ -166,7 +166,7 @@ def run_round(case, cluster, history):
     new_term = cluster.term()
     if case.proxied and not case.new_term:
         # A leader hands over when a link has been cut for 3 s, which is about as long as these faults last.
-        term += count_link_transfers(cluster) - earlier_transfer_count
+        term += min(1, count_link_transfers(cluster) - earlier_transfer_count)
     assert case.new_term is None or (new_term > term) is case.new_term, f"term {new_term} after {term}"
     first_write_at = history.next_write(injected_at)
     failover_clients_wrote_at = history.time_when_all_wrote(history.failover_clients, injected_at)

@@ -22,8 +22,9 @@ class FaultScenario(NamedTuple):
     """One fault scenario.
 
     `inject` injects the fault and returns a function that removes it or waits for its end. The fault lasts at least
-    `duration_s`. `new_term` says whether an election must or must not result; None allows both. `settings` are node
-    settings as pairs, and `round_s` is the time limit of a round.
+    `duration_s`. `new_term` says whether an election must or must not result; None allows both. A leader may
+    always hand over once because of a cut link. `settings` are node settings as pairs, and `round_s` is the time
+    limit of a round.
     """
 
     inject: Callable

@@ -8,8 +8,8 @@ writes and linearizable reads wait for it, on every node. Such writes must there
 - The work is an estimate, so each large batch measures how long a unit of it takes.
 - The work pauses until this node has been idle for a fifth of the time. Otherwise a replica that is
   only slightly slower would fall behind without limit.
-- The other nodes can keep such a replica busy for longer than that. Its pauses therefore leave it at least half of an
-  equal share of the time, or its users would starve.
+- The other nodes can keep such a replica busier than that, and its users must not starve. A pause is therefore also
+  limited by the node's own work, which may always take half of an equal share of the time.
 """
 
 from __future__ import annotations
