@@ -18,13 +18,13 @@ MIN_PARTIAL_MESSAGES = 8
 """A connection may buffer this many bytes of incomplete messages, or this many messages if that is more."""
 RECEIVE_WINDOW_BYTES = 16 << 20
 """The receive window of the connection and of each stream."""
-MAX_UNSENT_BYTES = 256 << 20
+MAX_UNSENT_BYTES = 272 << 20
 """Maximum queued response data per connection. Above it, new requests are rejected, and a stream is reset if a write
 would leave more than one frame queued. A single response may exceed the limit."""
 MAX_STALLED_UNSENT_BYTES = 32 << 20
 """The equivalent limit for a client that has read nothing for a second. Above it, a stream is reset if the client sends
 more data while its response is blocked."""
-MAX_PORT_BUFFER_BYTES = 288 << 20
+MAX_PORT_BUFFER_BYTES = 306 << 20
 """Limit on responses and partial messages across all connections.
 
 Once a second, the port closes connections until the total fits.

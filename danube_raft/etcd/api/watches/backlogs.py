@@ -14,8 +14,9 @@ from danube_raft.etcd.grpc.exchange import Exchange
 
 MIN_BACKLOG_BYTES = 1 << 20
 """A connection with less unsent data never pauses, however much the others hold."""
-PAUSE_SHARE: Final = 15 / 16
-"""Of `MAX_UNSENT_BYTES`. A compaction can overtake a paused watch, so the pause begins as late as possible."""
+PAUSE_SHARE: Final = 16 / 17
+"""Of the limits of a connection and of the port. A compaction can overtake a paused watch, so the pause begins late:
+at 256 and 288 MiB, which clients of all releases can rely on."""
 
 
 class Backlogs:
@@ -25,7 +26,7 @@ class Backlogs:
         self._exchanges_by_connection: dict[object, Exchange] = {}
 
     def must_pause(self, exchange: Exchange) -> bool:
-        """Whether all backlogs together are near the limit, and this call's connection has more than an equal share.
+        """Whether this call's connection is near its limit, or has more than an equal share of a port that is.
 
         A slow client thus leaves the others their shares. If they need that room, the port closes its connection.
         """
@@ -35,8 +36,10 @@ class Backlogs:
         exchanges[exchange.connection] = exchange
         self._exchanges_by_connection = exchanges
         total_bytes = sum(each.connection_unsent_bytes for each in exchanges.values())
-        limit_bytes = PAUSE_SHARE * limits.MAX_UNSENT_BYTES
-        return total_bytes > limit_bytes and exchange.connection_unsent_bytes > limit_bytes / len(exchanges)
+        own_bytes = exchange.connection_unsent_bytes
+        port_bytes = PAUSE_SHARE * limits.MAX_PORT_BUFFER_BYTES
+        exceeds_share = total_bytes > port_bytes and own_bytes > port_bytes / len(exchanges)
+        return exceeds_share or own_bytes > PAUSE_SHARE * limits.MAX_UNSENT_BYTES
 
 
 def _has_backlog(exchange: Exchange) -> bool:
