@@ -15,8 +15,8 @@ from danube_raft.etcd.grpc.exchange import Exchange
 MIN_BACKLOG_BYTES = 1 << 20
 """A connection with less unsent data never pauses, however much the others hold."""
 PAUSE_SHARE: Final = 16 / 17
-"""Of the limits of a connection and of the port. A compaction can overtake a paused watch, so the pause begins late:
-at 256 and 288 MiB, which clients of all releases can rely on."""
+"""Of the limits of a connection and of the port. A compaction can overtake a paused watch, so the pause begins late,
+at 256 and 288 MiB."""
 
 
 class Backlogs:
