@@ -123,14 +123,20 @@ async def test_slow_clients_get_every_event_once_within_the_buffer_limit(seed):
         set_reading(call, False)
 
     for step in range(50):
-        if step in (0, 10):
+        creates_watches = step in (0, 10)
+        if creates_watches:
             for call in calls:
                 create_watches(call, watch_count // 2)
+        earlier_bytes = [call.client.server.unsent_bytes for call in calls]
         node.write(rng.choice((1, 1, 2, 7)))
         node.step()
         unsent_bytes = [call.client.server.unsent_bytes for call in calls]
         assert max(unsent_bytes) <= UNSENT_LIMIT_BYTES
         # A client that was ahead keeps its excess, but no client grows beyond its share of a full port.
+        is_port_full = sum(earlier_bytes) > PORT_LIMIT_BYTES and min(earlier_bytes) > backlogs.MIN_BACKLOG_BYTES
+        if is_port_full and not creates_watches:
+            for earlier, now in zip(earlier_bytes, unsent_bytes, strict=True):
+                assert now <= max(earlier, PORT_LIMIT_BYTES / len(calls))
         assert min(unsent_bytes) <= PORT_LIMIT_BYTES / len(calls)
         if step > 25 and rng.random() < 0.3:
             set_reading(rng.choice(calls), rng.random() < 0.5)
