@@ -94,7 +94,7 @@ class Http1:
     ) -> None:
         self.is_paused = False
         self.unsent_bytes = 0
-        """Bytes written since the transport paused."""
+        """Bytes written since the transport paused. The port subtracts what the client has read meanwhile."""
         self.partial_message_bytes = 0
         """Bytes buffered for an incomplete body or WebSocket message."""
         self.has_received_opening = False

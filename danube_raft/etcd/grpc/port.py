@@ -233,6 +233,14 @@ class HttpConnection(asyncio.Protocol):
         if output and not self._transport.is_closing():
             self._mark_active()
             self._transport.write(b"".join(output))
+            if self._is_writing_paused:
+                self._discount_sent_bytes()
+
+    def _discount_sent_bytes(self) -> None:
+        """HTTP/1.1 queues its output in the transport, which reports nothing until it has drained."""
+        if isinstance(self._protocol, Http1):
+            buffered_bytes = self._transport.get_write_buffer_size() + self._output_bytes
+            self._protocol.unsent_bytes = min(self._protocol.unsent_bytes, buffered_bytes)
 
     def close(self) -> None:
         """Flush the output and close the connection."""
@@ -243,6 +251,7 @@ class HttpConnection(asyncio.Protocol):
 
     def check_buffers(self) -> BufferUsage:
         """Return the memory that this connection holds. Called once per check of the limits."""
+        self._discount_sent_bytes()
         buffered_bytes = self._transport.get_write_buffer_size()
         is_stalled = self._is_writing_paused
         if isinstance(self._protocol, Http2):

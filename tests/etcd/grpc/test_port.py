@@ -14,6 +14,7 @@ from danube_raft.etcd.grpc import port as port_module
 from danube_raft.etcd.grpc.frames import END_HEADERS, END_STREAM, PREFACE, FrameType, pack_frame
 from danube_raft.etcd.grpc.headers import ZERO_TABLE_SIZE_UPDATE, encode_header
 from danube_raft.etcd.grpc.port import GrpcPort
+from tests.etcd.api.event_loop import next_iteration
 from tests.support.etcd.http2_client import REQUEST
 
 
@@ -64,6 +65,37 @@ async def test_largest_stalled_connections_are_closed_at_total_buffer_limit(monk
         assert [each.is_finished for each in exchanges] == [False, False, False, True, True]
         for writer in writers:
             writer.close()
+        await port.drain(0)
+
+
+@pytest.mark.parametrize("writes_again", [True, False])
+async def test_http1_backlog_excludes_what_the_client_has_read(writes_again):
+    """Otherwise watches of the JSON gateway would pause although the port has room."""
+    arrivals = asyncio.Queue()
+    with socket.socket() as bound_socket, socket.socket() as client_socket:
+        bound_socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
+        client_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
+        bound_socket.bind(("127.0.0.1", 0))
+        port = GrpcPort(arrivals.put_nowait, 10)
+        await port.listen(bound_socket)
+        port._limit_check_timer.cancel()
+        client_socket.connect(bound_socket.getsockname())
+        reader, writer = await asyncio.open_connection(sock=client_socket)
+        writer.write(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n")
+        exchange = await arrivals.get()
+        exchange.send_headers(200, {})
+        for _ in range(16):
+            exchange.write(bytes(1 << 20))
+        assert exchange.connection_unsent_bytes > 14 << 20
+
+        await asyncio.wait_for(reader.readexactly(10 << 20), 30)
+        if writes_again:
+            exchange.write(b"event")
+            await next_iteration()
+        else:
+            port._enforce_connection_limits()
+        assert 3 << 20 < exchange.connection_unsent_bytes < 7 << 20
+        writer.close()
         await port.drain(0)
 
 
