@@ -55,6 +55,7 @@ class Exchange(ABC):
         "deadline_timer",
         "headers",
         "is_finished",
+        "is_watch",
         "is_working",
         "max_message_bytes",
         "message_bytes",
@@ -75,6 +76,8 @@ class Exchange(ABC):
         """Whether the response is complete or aborted, so that nothing more can be sent."""
         self.is_working = False
         """Whether work that the client cannot cancel is in progress. Request data is ignored in the meantime."""
+        self.is_watch = False
+        """Whether the response consists of watch events, which may use `WATCH_RESERVE_BYTES`."""
         self.max_message_bytes = MAX_MESSAGE_BYTES
         """The limit on a request message in the form that the client sends, and also after decompression."""
         self.message_bytes = 0
@@ -131,8 +134,9 @@ class Exchange(ABC):
     def connection_unsent_bytes(self) -> int:
         """The data of all responses on this connection that counts against `MAX_UNSENT_BYTES`."""
 
-    def check_for_stall(self) -> bool:
-        """Whether the client has accepted none of the queued data since the last check. HTTP/1.1 has a timeout."""
+    @property
+    def has_stalled(self) -> bool:
+        """Whether the client has stopped reading this watch call. HTTP/1.1 has a timeout instead."""
         return False
 
     def finish_with_parts(

@@ -24,11 +24,17 @@ would leave more than one frame queued. A single response may exceed the limit."
 MAX_STALLED_UNSENT_BYTES = 32 << 20
 """The equivalent limit for a client that has read nothing for a second. Above it, a stream is reset if the client sends
 more data while its response is blocked."""
-MAX_PORT_BUFFER_BYTES = 306 << 20
+MAX_PORT_BUFFER_BYTES = 288 << 20
 """Limit on responses and partial messages across all connections.
 
 Once a second, the port closes connections until the total fits.
 """
+WATCH_RESERVE_BYTES = 324 << 20
+"""Further space for the events of gRPC watch calls that have not stalled. One write can add hundreds of megabytes of
+them, and a compaction could overtake the watches if they paused for such a peak."""
+MAX_STALLED_CHECKS = 5
+"""A watch call has stalled if its client has read none of it for this many seconds. A client that is short of CPU can
+read nothing for a second or two."""
 MAX_CONTROL_FRAMES_PER_S = 2_000
 """Frames per second that carry no request: settings, priorities, empty data and pings.
 

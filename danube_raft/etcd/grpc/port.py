@@ -61,6 +61,8 @@ class BufferUsage(NamedTuple):
     """Whether the client has stopped reading."""
     size_bytes: int
     """Bytes buffered for responses and incomplete messages."""
+    reservable_bytes: int
+    """The part of them that may use `WATCH_RESERVE_BYTES`."""
 
 
 class Owner(NamedTuple):
@@ -254,8 +256,10 @@ class HttpConnection(asyncio.Protocol):
         self._discount_sent_bytes()
         buffered_bytes = self._transport.get_write_buffer_size()
         is_stalled = self._is_writing_paused
+        reservable_bytes = 0
         if isinstance(self._protocol, Http2):
             buffered_bytes += self._protocol.unsent_bytes
+            reservable_bytes = self._protocol.reservable_bytes
             is_stalled = not self._protocol.has_sent_queued_data
         if self._protocol is not None:
             buffered_bytes += self._protocol.partial_message_bytes
@@ -263,7 +267,7 @@ class HttpConnection(asyncio.Protocol):
         is_slow = self._transferred_bytes * SLOW_BUFFER_CHECKS < min(buffered_bytes, self._last_buffered_bytes)
         self._transferred_bytes = 0
         self._last_buffered_bytes = buffered_bytes
-        return BufferUsage(is_slow, is_stalled, buffered_bytes)
+        return BufferUsage(is_slow, is_stalled, buffered_bytes, reservable_bytes)
 
     def abort(self) -> None:
         """Close the connection and discard buffered output."""
@@ -336,7 +340,7 @@ class GrpcPort:
         self.active_connections: set[HttpConnection] = set()
         self.connections_max = connections_max
         self.host_shard = HostShard()
-        self.max_slow_buffer_bytes = limits.MAX_PORT_BUFFER_BYTES
+        self.max_slow_buffer_bytes = limits.MAX_PORT_BUFFER_BYTES + limits.WATCH_RESERVE_BYTES
         """The limit on the buffers of all slow connections."""
 
         self._rejected_connection_count = 0
@@ -472,7 +476,9 @@ class GrpcPort:
         buffer_usages = {connection: connection.check_buffers() for connection in self.active_connections}
         total_bytes = sum(usage.size_bytes for usage in buffer_usages.values())
         slow_bytes = sum(usage.size_bytes for usage in buffer_usages.values() if usage.is_slow)
-        excess_bytes = max(total_bytes - limits.MAX_PORT_BUFFER_BYTES, slow_bytes - self.max_slow_buffer_bytes)
+        reservable_bytes = sum(usage.reservable_bytes for usage in buffer_usages.values())
+        max_bytes = limits.MAX_PORT_BUFFER_BYTES + min(reservable_bytes, limits.WATCH_RESERVE_BYTES)
+        excess_bytes = max(total_bytes - max_bytes, slow_bytes - self.max_slow_buffer_bytes)
         if excess_bytes <= 0:
             return
 

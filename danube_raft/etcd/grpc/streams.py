@@ -50,10 +50,10 @@ class Stream(Exchange):
     __slots__ = (
         "_final_frame",
         "_has_sent_headers",
-        "_has_sent_queued_data",
         "_partial_message_bytes",
         "_queue",
         "_queued_bytes",
+        "_unread_checks",
         "bytes_since_window_update",
         "connection",
         "is_closed",
@@ -81,7 +81,8 @@ class Stream(Exchange):
         self._final_frame: bytes | None = None
         """The final frame, set once the response is complete."""
         self._has_sent_headers = False
-        self._has_sent_queued_data = False
+        self._unread_checks = 0
+        """The checks since the client last accepted queued data."""
         self._partial_message_bytes = 0
 
     def has_large_backlog(self) -> bool:
@@ -110,12 +111,20 @@ class Stream(Exchange):
     def connection_unsent_bytes(self) -> int:
         return self.connection.unsent_bytes
 
-    def check_for_stall(self) -> bool:
+    @property
+    def has_stalled(self) -> bool:
+        return self._unread_checks > limits.MAX_STALLED_CHECKS
+
+    @property
+    def reservable_bytes(self) -> int:
+        """The queued data that may use `WATCH_RESERVE_BYTES`."""
+        return self._queued_bytes if self.is_watch and not self.has_stalled else 0
+
+    def check_for_stall(self) -> None:
+        """Called once a second while the stream is blocked."""
         # With an open window, a stream may only be waiting behind another that the client reads.
         is_unread = self.window <= 0 or self.connection.is_client_stalled
-        is_stalled = self.is_blocked and is_unread and not self._has_sent_queued_data
-        self._has_sent_queued_data = False
-        return is_stalled
+        self._unread_checks = self._unread_checks + 1 if is_unread else 0
 
     def abort(self) -> None:
         if not self.is_closed:
@@ -224,7 +233,7 @@ class Stream(Exchange):
             connection.window -= size
             self.window -= size
             self._queued_bytes -= size
-            self._has_sent_queued_data = True
+            self._unread_checks = 0
             connection.unsent_bytes -= size
             connection.has_sent_since_ping = True
             connection.has_sent_queued_data = True
@@ -276,6 +285,11 @@ class Streams:
         self.streams: dict[int, Stream] = {}
         self._blocked_streams: dict[int, Stream] = {}
         self.cancelled_but_running_count = 0
+
+    @property
+    def reservable_bytes(self) -> int:
+        """The part of `unsent_bytes` that may use `WATCH_RESERVE_BYTES`."""
+        return sum(stream.reservable_bytes for stream in self._blocked_streams.values())
 
     def try_add_to_window(self, increment: int) -> bool:
         """Add to the send window, unless it would overflow or a stream is waiting for it."""

@@ -128,6 +128,8 @@ VALUES = {
         grpc_limits.MAX_STALLED_UNSENT_BYTES,
     ],
     "Incomplete requests and unsent responses of all connections": [grpc_limits.MAX_PORT_BUFFER_BYTES],
+    "Reserve beyond that, for gRPC watch calls that are being read": [grpc_limits.WATCH_RESERVE_BYTES],
+    "Buffers of slow clients, with the reserve": [],
     "Canceled calls of a connection that had started": [
         grpc_limits.MAX_STREAM_RESET_BURST,
         grpc_limits.MAX_STREAM_RESETS_PER_S,
@@ -135,7 +137,7 @@ VALUES = {
     "Control frames of a connection": [grpc_limits.MAX_CONTROL_FRAMES_PER_S],
     "TLS handshake, and then the first request": [grpc_limits.PREFACE_TIMEOUT_S],
     "Client that does not read": [grpc_limits.SLOW_READER_TIMEOUT_S, turns.STALL_TIMEOUT_S],
-    "gRPC client that does not read a full watch call": [stream.MAX_STALLED_CHECKS * stream.STALL_CHECK_INTERVAL_S],
+    "gRPC client that does not read a watch call": [grpc_limits.MAX_STALLED_CHECKS],
     "Unreachable client": [grpc_limits.UNREACHABLE_TIMEOUT_S],
     # Clients and tools
     "Python mirror": [MAX_MIRROR_BYTES],

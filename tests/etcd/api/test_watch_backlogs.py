@@ -18,13 +18,15 @@ from tests.support.suite.seeds import series
 PATH = "/etcdserverpb.Watch/Watch"
 HEADERS = tuple((dict(REQUEST) | {":path": PATH}).items())
 UNSENT_LIMIT_BYTES = 100_000
-PORT_LIMIT_BYTES = UNSENT_LIMIT_BYTES * limits.MAX_PORT_BUFFER_BYTES // limits.MAX_UNSENT_BYTES
+PORT_LIMIT_BYTES = 112_500
+"""With the reserve."""
 
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch):
     monkeypatch.setattr(limits, "MAX_UNSENT_BYTES", UNSENT_LIMIT_BYTES)
-    monkeypatch.setattr(limits, "MAX_PORT_BUFFER_BYTES", PORT_LIMIT_BYTES)
+    monkeypatch.setattr(limits, "MAX_PORT_BUFFER_BYTES", PORT_LIMIT_BYTES // 2)
+    monkeypatch.setattr(limits, "WATCH_RESERVE_BYTES", PORT_LIMIT_BYTES // 2)
     monkeypatch.setattr(backlogs, "MIN_BACKLOG_BYTES", 1_000)
 
 
@@ -201,9 +203,10 @@ def fall_behind(node, *calls):
         node.step()
 
 
-async def run_stall_checks(before_each):
-    for _ in range(4 * stream.MAX_STALLED_CHECKS):
+async def run_stall_checks(client, before_each):
+    for _ in range(4 * limits.MAX_STALLED_CHECKS):
         before_each()
+        client.server.refresh_rate_limits()
         await next_iteration()
 
 
@@ -222,9 +225,9 @@ async def test_paused_call_is_reset_once_its_client_stops_reading(monkeypatch):
         client.h2.increment_flow_control_window(1, call.stream_id)
         client.step()
 
-    await run_stall_checks(read_one_byte)
+    await run_stall_checks(client, read_one_byte)
     assert client.resets() == {}
-    await run_stall_checks(lambda: other_call.send(create_request={"key": b"a", "start_revision": -1}))
+    await run_stall_checks(client, lambda: other_call.send(create_request={"key": b"a", "start_revision": -1}))
     assert client.resets() == {call.stream_id: ErrorCodes.INTERNAL_ERROR}
 
 
@@ -245,12 +248,11 @@ async def test_call_that_waits_behind_another_is_reset_only_if_the_client_reads_
     def read_from_connection(size):
         client.server.window = size
         client.server.resume()
-        client.server.refresh_rate_limits()
         client.step()
 
-    await run_stall_checks(lambda: read_from_connection(1))
+    await run_stall_checks(client, lambda: read_from_connection(1))
     assert client.resets() == {}
-    await run_stall_checks(lambda: read_from_connection(0))
+    await run_stall_checks(client, lambda: read_from_connection(0))
     assert client.resets()
 
 
@@ -260,7 +262,7 @@ async def test_paused_watches_restart_when_another_client_has_left(monkeypatch):
     node = NodeModel(call.link, random.Random(1))
     fall_behind(node, leaving_call, call)
     leaving_call.client.server.connection_lost()
-    await run_stall_checks(call.client.step)
+    await run_stall_checks(call.client, call.client.step)
     assert node.restart_count
     assert call.client.resets() == {}
 

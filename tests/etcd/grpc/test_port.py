@@ -68,6 +68,41 @@ async def test_largest_stalled_connections_are_closed_at_total_buffer_limit(monk
         await port.drain(0)
 
 
+@pytest.mark.parametrize(
+    ("is_watch", "size_mib", "check_count", "closed_count"),
+    [(True, 3, 1, 0), (False, 3, 1, 2), (True, 4, 1, 1), (True, 3, limits.MAX_STALLED_CHECKS + 3, 2)],
+)
+async def test_only_watch_calls_that_have_not_stalled_use_the_reserve(
+    monkeypatch, is_watch, size_mib, check_count, closed_count
+):
+    monkeypatch.setattr(limits, "MAX_PORT_BUFFER_BYTES", 5 << 20)
+    monkeypatch.setattr(limits, "WATCH_RESERVE_BYTES", 5 << 20)
+    arrivals, writers, exchanges = asyncio.Queue(), [], []
+    with socket.socket() as bound_socket:
+        bound_socket.bind(("127.0.0.1", 0))
+        port = GrpcPort(arrivals.put_nowait, 10)
+        await port.listen(bound_socket)
+        port._limit_check_timer.cancel()
+        for _ in range(3):
+            client = H2Connection()
+            client.initiate_connection()
+            client.send_headers(1, REQUEST, end_stream=True)
+            writers.append((await asyncio.open_connection(*bound_socket.getsockname()))[1])
+            writers[-1].write(client.data_to_send())
+            exchanges.append(await arrivals.get())
+            exchanges[-1].is_watch = is_watch
+            exchanges[-1].send_headers(200, {})
+            exchanges[-1].write(bytes(size_mib << 20))
+        for _ in range(check_count):
+            port._enforce_connection_limits()
+            port._limit_check_timer.cancel()
+            await next_iteration()
+        assert sum(each.is_finished for each in exchanges) == closed_count
+        for writer in writers:
+            writer.close()
+        await port.drain(0)
+
+
 @pytest.mark.parametrize("writes_again", [True, False])
 async def test_http1_backlog_excludes_what_the_client_has_read(writes_again):
     """Otherwise watches of the JSON gateway would pause although the port has room."""

@@ -16,7 +16,7 @@ MIN_BACKLOG_BYTES = 1 << 20
 """A connection with less unsent data never pauses, however much the others hold."""
 PAUSE_SHARE: Final = 16 / 17
 """Of the limits of a connection and of the port. A compaction can overtake a paused watch, so the pause begins late,
-at 256 and 288 MiB."""
+at 256 and 576 MiB."""
 
 
 class Backlogs:
@@ -37,7 +37,7 @@ class Backlogs:
         self._exchanges_by_connection = exchanges
         total_bytes = sum(each.connection_unsent_bytes for each in exchanges.values())
         own_bytes = exchange.connection_unsent_bytes
-        port_bytes = PAUSE_SHARE * limits.MAX_PORT_BUFFER_BYTES
+        port_bytes = PAUSE_SHARE * (limits.MAX_PORT_BUFFER_BYTES + limits.WATCH_RESERVE_BYTES)
         exceeds_share = total_bytes > port_bytes and own_bytes > port_bytes / len(exchanges)
         return exceeds_share or own_bytes > PAUSE_SHARE * limits.MAX_UNSENT_BYTES
 

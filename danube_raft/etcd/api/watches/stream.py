@@ -36,10 +36,7 @@ A client that reconnects must not create watches faster than its old ones are ca
 MAX_QUEUED_RESPONSES: Final = 40_000
 """Create and cancel requests of one call that await their response, beyond one per watch. One more fails the call."""
 STALL_CHECK_INTERVAL_S = 1.0
-MAX_STALLED_CHECKS: Final = 5
-"""A call with paused watches is reset if its client has stopped reading, because it would hold its buffer forever.
-
-A client that is short of CPU can read nothing for a second or two."""
+"""A call with paused watches is reset if its client has stopped reading, because it would hold its buffer forever."""
 GO_CLIENT_HEADER: Final = "client-api-version"
 """The metadata that etcd's Go client adds to every call."""
 
@@ -79,6 +76,7 @@ class WatchStream:
         call = self.call
         call.on_message = self.on_request
         # No `on_end`: some clients close their half of the call at once, and continue to read.
+        call.exchange.is_watch = True
         call.exchange.on_close = self.close
         call.exchange.on_sent = self.on_drained
         call.open()
@@ -224,23 +222,21 @@ class WatchStream:
         """Keep a watch until the client has room for it."""
         self.paused_watches[watch] = None
         if self._stall_timer is None:
-            self._schedule_stall_check(0)
+            self._schedule_stall_check()
 
-    def _schedule_stall_check(self, stalled_count: int) -> None:
-        loop = asyncio.get_running_loop()
-        self._stall_timer = loop.call_later(STALL_CHECK_INTERVAL_S, self._check_for_stall, stalled_count)
+    def _schedule_stall_check(self) -> None:
+        self._stall_timer = asyncio.get_running_loop().call_later(STALL_CHECK_INTERVAL_S, self._check_for_stall)
 
-    def _check_for_stall(self, stalled_count: int) -> None:
+    def _check_for_stall(self) -> None:
         self._stall_timer = None
         # Other connections may have made room.
         self.restart_paused_watch()
         if not self.paused_watches:
             return
-        is_stalled = self.call.exchange.check_for_stall() and self.must_pause()
-        if is_stalled and stalled_count + 1 >= MAX_STALLED_CHECKS:
+        if self.call.exchange.has_stalled and self.must_pause():
             self.call.exchange.abort()
         else:
-            self._schedule_stall_check(stalled_count + 1 if is_stalled else 0)
+            self._schedule_stall_check()
 
     def restart_paused_watch(self) -> None:
         """Restart one watch, if the client has room. Restarting all would fetch frames only to drop them again."""
