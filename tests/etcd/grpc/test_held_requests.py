@@ -35,6 +35,7 @@ class Server:
     def __init__(self, holds=True):
         self.waiting, self.requests, self.output = {}, {}, bytearray()
         self.starts_at_once = False
+        self.has_held_calls = False
         self.http2 = Http2(self.output.extend, self._serve, queue_by_path=dict.fromkeys(HELD_PATHS * holds, self))
         self.http2.receive(PREFACE)
         self.output.clear()
@@ -47,6 +48,7 @@ class Server:
     def submit(self, _connection, calls, message_bytes):
         assert message_bytes == sum(call.message_bytes for call in calls.values())
         self.waiting |= calls
+        self.has_held_calls |= bool(calls)
         if self.starts_at_once:
             self.start()
 
@@ -123,19 +125,17 @@ def test_held_requests_equal_those_that_were_not_held(seed):
     data = b"".join(draw_frames(rng, Sender(keeps_table=seed % 10 == 9), 150))
     server, reference = Server(), Server(holds=False)
     reference.http2.receive(data)
-    peak_waiting_count = 0
     while data:
         size = rng.choice((1, 30, 500))
         server.starts_at_once = rng.random() < (0.1, 0.7)[seed % 2]
         server.http2.receive(data[:size])
         data = data[size:]
-        peak_waiting_count = max(peak_waiting_count, len(server.waiting))
         server.start(rng.choice((0, 0, 0, 2)))
     server.start()
     assert server.describe_complete_requests() == reference.describe_complete_requests()
     assert server.http2._bytes_since_window_update == reference.http2._bytes_since_window_update
     assert server.http2.window == reference.http2.window
-    assert bool(peak_waiting_count) == (seed % 10 != 9)
+    assert server.has_held_calls == (seed % 10 != 9)
 
 
 @pytest.fixture
