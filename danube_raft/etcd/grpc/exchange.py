@@ -136,7 +136,12 @@ class Exchange(ABC):
 
     @property
     def has_stalled(self) -> bool:
-        """Whether the client has stopped reading this watch call. HTTP/1.1 has a timeout instead."""
+        """Whether the client has read none of this response for `MAX_UNREAD_CHECKS`. HTTP/1.1 has a timeout instead."""
+        return False
+
+    @property
+    def is_connection_slow(self) -> bool:
+        """Whether the port's last check found this HTTP/2 connection slow (`BufferUsage.is_slow`)."""
         return False
 
     def finish_with_parts(

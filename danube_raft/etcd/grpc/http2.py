@@ -103,7 +103,7 @@ class Http2(Streams):
         self.is_client_stalled = self.unsent_bytes > 0 and not self.has_sent_queued_data
         self.has_sent_queued_data = False
         for stream in self._blocked_streams.values():
-            stream.check_for_stall()
+            stream.count_unread_check()
         return self._remaining_rst_stream_budget == limits.MAX_STREAM_RESET_BURST and not self.is_client_stalled
 
     def _is_send_queue_full(self) -> bool:

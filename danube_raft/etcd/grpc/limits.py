@@ -27,14 +27,14 @@ more data while its response is blocked."""
 MAX_PORT_BUFFER_BYTES = 288 << 20
 """Limit on responses and partial messages across all connections.
 
-Once a second, the port closes connections until the total fits.
+Once a second, the port closes connections until the total fits. Watch events may exceed it by `WATCH_RESERVE_BYTES`.
 """
 WATCH_RESERVE_BYTES = 324 << 20
-"""Further space for the events of gRPC watch calls that have not stalled. One write can add hundreds of megabytes of
+"""Further space for the events of HTTP/2 watch calls that have not stalled. One write can add hundreds of megabytes of
 them, and a compaction could overtake the watches if they paused for such a peak."""
-MAX_STALLED_CHECKS = 5
-"""A watch call has stalled if its client has read none of it for this many seconds. A client that is short of CPU can
-read nothing for a second or two."""
+MAX_UNREAD_CHECKS = 5
+"""A watch call has stalled if its client has read none of it during this many checks, one per second. A client that is
+short of CPU can read nothing for a second or two."""
 MAX_CONTROL_FRAMES_PER_S = 2_000
 """Frames per second that carry no request: settings, priorities, empty data and pings.
 

@@ -58,7 +58,7 @@ class BufferUsage(NamedTuple):
     is_slow: bool
     """Whether it has held the memory since the previous check, and has transferred little of it."""
     is_stalled: bool
-    """Whether the client has stopped reading."""
+    """Whether the client has read nothing since the previous check."""
     size_bytes: int
     """Bytes buffered for responses and incomplete messages."""
     reservable_bytes: int
@@ -265,6 +265,8 @@ class HttpConnection(asyncio.Protocol):
             buffered_bytes += self._protocol.partial_message_bytes
 
         is_slow = self._transferred_bytes * SLOW_BUFFER_CHECKS < min(buffered_bytes, self._last_buffered_bytes)
+        if isinstance(self._protocol, Http2):
+            self._protocol.is_slow = is_slow
         self._transferred_bytes = 0
         self._last_buffered_bytes = buffered_bytes
         return BufferUsage(is_slow, is_stalled, buffered_bytes, reservable_bytes)
@@ -477,7 +479,9 @@ class GrpcPort:
         total_bytes = sum(usage.size_bytes for usage in buffer_usages.values())
         slow_bytes = sum(usage.size_bytes for usage in buffer_usages.values() if usage.is_slow)
         reservable_bytes = sum(usage.reservable_bytes for usage in buffer_usages.values())
-        max_bytes = limits.MAX_PORT_BUFFER_BYTES + min(reservable_bytes, limits.WATCH_RESERVE_BYTES)
+        # The reserve must also fit the memory limit.
+        spare_bytes = max(0, self.max_slow_buffer_bytes - limits.MAX_PORT_BUFFER_BYTES)
+        max_bytes = limits.MAX_PORT_BUFFER_BYTES + min(reservable_bytes, limits.WATCH_RESERVE_BYTES, spare_bytes)
         excess_bytes = max(total_bytes - max_bytes, slow_bytes - self.max_slow_buffer_bytes)
         if excess_bytes <= 0:
             return

@@ -113,14 +113,18 @@ class Stream(Exchange):
 
     @property
     def has_stalled(self) -> bool:
-        return self._unread_checks > limits.MAX_STALLED_CHECKS
+        return self._unread_checks > limits.MAX_UNREAD_CHECKS
+
+    @property
+    def is_connection_slow(self) -> bool:
+        return self.connection.is_slow
 
     @property
     def reservable_bytes(self) -> int:
         """The queued data that may use `WATCH_RESERVE_BYTES`."""
         return self._queued_bytes if self.is_watch and not self.has_stalled else 0
 
-    def check_for_stall(self) -> None:
+    def count_unread_check(self) -> None:
         """Called once a second while the stream is blocked."""
         # With an open window, a stream may only be waiting behind another that the client reads.
         is_unread = self.window <= 0 or self.connection.is_client_stalled
@@ -279,6 +283,8 @@ class Streams:
         """Whether queued data has been sent since the last check."""
         self.is_client_stalled = False
         """Whether responses were queued at the last check, and the client had read nothing since the check before."""
+        self.is_slow = False
+        """`BufferUsage.is_slow` at the last check."""
         self.on_blocked: Callable[[], None] = ignore
         """Called when response data stays queued, which can happen without any traffic."""
 

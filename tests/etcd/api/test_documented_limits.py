@@ -128,8 +128,8 @@ VALUES = {
         grpc_limits.MAX_STALLED_UNSENT_BYTES,
     ],
     "Incomplete requests and unsent responses of all connections": [grpc_limits.MAX_PORT_BUFFER_BYTES],
-    "Reserve beyond that, for gRPC watch calls that are being read": [grpc_limits.WATCH_RESERVE_BYTES],
-    "Buffers of slow clients, with the reserve": [],
+    "Watch reserve": [grpc_limits.WATCH_RESERVE_BYTES],
+    "All buffers of slow clients": [],
     "Canceled calls of a connection that had started": [
         grpc_limits.MAX_STREAM_RESET_BURST,
         grpc_limits.MAX_STREAM_RESETS_PER_S,
@@ -137,7 +137,7 @@ VALUES = {
     "Control frames of a connection": [grpc_limits.MAX_CONTROL_FRAMES_PER_S],
     "TLS handshake, and then the first request": [grpc_limits.PREFACE_TIMEOUT_S],
     "Client that does not read": [grpc_limits.SLOW_READER_TIMEOUT_S, turns.STALL_TIMEOUT_S],
-    "gRPC client that does not read a watch call": [grpc_limits.MAX_STALLED_CHECKS],
+    "gRPC client that does not read a watch call": [grpc_limits.MAX_UNREAD_CHECKS],
     "Unreachable client": [grpc_limits.UNREACHABLE_TIMEOUT_S],
     # Clients and tools
     "Python mirror": [MAX_MIRROR_BYTES],

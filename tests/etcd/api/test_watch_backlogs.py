@@ -82,7 +82,7 @@ class NodeModel:
 
 
 def open_calls(connection_count):
-    """Watch calls on separate connections of one port, whose windows never limit them."""
+    """Watch calls on separate slow connections of one port, whose windows never limit them."""
     calls = [FakeNodeCall(PATH)]
     while len(calls) < connection_count:
         call = copy.copy(calls[0])
@@ -92,6 +92,7 @@ def open_calls(connection_count):
     for call in calls:
         call.client.h2.increment_flow_control_window(1 << 30)
         set_window(call, 1 << 30)
+        call.client.server.is_slow = True
     return calls
 
 
@@ -175,6 +176,17 @@ async def test_stalled_client_does_not_pause_a_client_that_is_less_behind(watch_
     assert light_call.link.one_way_requests == []
 
 
+@pytest.mark.parametrize("is_slow", [True, False])
+async def test_full_port_pauses_only_slow_connections(is_slow):
+    stalled_call, call = open_calls(2)
+    node = NodeModel(call.link, random.Random(1))
+    fall_behind(node, stalled_call)
+    call.client.server.is_slow = is_slow
+    fall_behind(node, call)
+    is_at_own_limit = call.client.server.unsent_bytes > backlogs.PAUSE_SHARE * UNSENT_LIMIT_BYTES
+    assert is_at_own_limit != is_slow
+
+
 async def test_canceled_watch_does_not_restart():
     (call,) = open_calls(1)
     node = NodeModel(call.link, random.Random(1))
@@ -204,7 +216,7 @@ def fall_behind(node, *calls):
 
 
 async def run_stall_checks(client, before_each):
-    for _ in range(4 * limits.MAX_STALLED_CHECKS):
+    for _ in range(4 * limits.MAX_UNREAD_CHECKS):
         before_each()
         client.server.refresh_rate_limits()
         await next_iteration()

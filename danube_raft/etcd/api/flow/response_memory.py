@@ -23,7 +23,7 @@ from danube_raft.wire.cluster_operations import StatusOp
 SPARE_SHARE_DIVISOR = 3
 """The two lanes and the snapshot exports each get this fraction of the spare memory."""
 SLOW_BUFFER_DIVISOR = 4
-"""The incomplete requests and small responses of slow clients are at most this fraction of the memory limit."""
+"""Slow clients' incomplete requests, small responses and watch events are at most this fraction of the memory limit."""
 
 
 class ResponseMemory:

@@ -48,7 +48,7 @@ class LargeRevision:
         held_bytes = self._held_bytes
         planned_bytes = self._planned_bytes
         if held_bytes > limits.MAX_PORT_BUFFER_BYTES:
-            # The port would close the connection, and the client would request the same revision again.
+            # Without the watch reserve, the port would close the connection, and the client would ask again.
             return False
         if held_bytes + planned_bytes <= MAX_UNCHECKED_BYTES:
             return True

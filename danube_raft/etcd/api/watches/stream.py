@@ -36,7 +36,7 @@ A client that reconnects must not create watches faster than its old ones are ca
 MAX_QUEUED_RESPONSES: Final = 40_000
 """Create and cancel requests of one call that await their response, beyond one per watch. One more fails the call."""
 STALL_CHECK_INTERVAL_S = 1.0
-"""A call with paused watches is reset if its client has stopped reading, because it would hold its buffer forever."""
+"""Interval at which a call retries its paused watches."""
 GO_CLIENT_HEADER: Final = "client-api-version"
 """The metadata that etcd's Go client adds to every call."""
 
@@ -228,6 +228,7 @@ class WatchStream:
         self._stall_timer = asyncio.get_running_loop().call_later(STALL_CHECK_INTERVAL_S, self._check_for_stall)
 
     def _check_for_stall(self) -> None:
+        """Reset the call if its client has stopped reading, because it would hold its buffer forever."""
         self._stall_timer = None
         # Other connections may have made room.
         self.restart_paused_watch()
