@@ -38,6 +38,7 @@ class ResponseMemory:
         """Fit the buffers of a port to the memory limit."""
         if (limit := apply_limit_setting(self._link.config, read_memory_limit())) is not None:
             port.max_slow_buffer_bytes = limit.limit_bytes // SLOW_BUFFER_DIVISOR
+            port.has_memory_for = self.has_memory_for
 
     def configure_lanes(self) -> None:
         """Fit the lanes to the memory limit."""
