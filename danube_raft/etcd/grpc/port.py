@@ -344,8 +344,8 @@ class GrpcPort:
         self.host_shard = HostShard()
         self.max_slow_buffer_bytes = limits.MAX_PORT_BUFFER_BYTES + limits.WATCH_RESERVE_BYTES
         """The limit on the buffers of all slow connections."""
-        self.has_memory_for: Callable[[int], bool] = lambda _held_bytes: True
-        """Whether the node can spare the memory that the buffers hold."""
+        self.measure_watch_reserve: Callable[[int], int] = lambda _held_bytes: limits.WATCH_RESERVE_BYTES
+        """Returns how much of the watch reserve the node can spare, if the buffers hold this much now."""
 
         self._rejected_connection_count = 0
         self._unflushed_connections: list[HttpConnection] = []
@@ -475,22 +475,15 @@ class GrpcPort:
         self.active_connections = {each for each in self.active_connections if each.check_timeouts(now)}
         self._limit_check_timer = loop.call_later(LIMIT_CHECK_INTERVAL_S, self._enforce_connection_limits)
 
-    def _count_excess(self, total_bytes: int, reservable_bytes: int) -> int:
-        """The bytes beyond the port's limit. The watch reserve raises it only with memory that the node can spare."""
-        excess_bytes = total_bytes - limits.MAX_PORT_BUFFER_BYTES
-        spare_bytes = self.max_slow_buffer_bytes - limits.MAX_PORT_BUFFER_BYTES
-        reserve_bytes = min(reservable_bytes, limits.WATCH_RESERVE_BYTES, spare_bytes)
-        if excess_bytes > 0 and reserve_bytes > 0 and self.has_memory_for(total_bytes):
-            return excess_bytes - reserve_bytes
-        return excess_bytes
-
     def _shed_connections(self) -> None:
         """Close connections until the buffers fit both limits: slow clients first, then stalled ones, then by size."""
         buffer_usages = {connection: connection.check_buffers() for connection in self.active_connections}
         total_bytes = sum(usage.size_bytes for usage in buffer_usages.values())
         slow_bytes = sum(usage.size_bytes for usage in buffer_usages.values() if usage.is_slow)
-        reservable_bytes = sum(usage.reservable_bytes for usage in buffer_usages.values())
-        excess_bytes = max(self._count_excess(total_bytes, reservable_bytes), slow_bytes - self.max_slow_buffer_bytes)
+        max_bytes = limits.MAX_PORT_BUFFER_BYTES
+        if reservable_bytes := sum(usage.reservable_bytes for usage in buffer_usages.values()):
+            max_bytes += min(reservable_bytes, self.measure_watch_reserve(total_bytes))
+        excess_bytes = max(total_bytes - max_bytes, slow_bytes - self.max_slow_buffer_bytes)
         if excess_bytes <= 0:
             return
 

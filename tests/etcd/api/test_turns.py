@@ -390,6 +390,20 @@ def test_spare_memory_leaves_what_the_store_needs(monkeypatch, store_gib, free_g
     assert {lane.measure_spare_bytes(0) > 0 for lane in link.lanes.values()} == {has_spare}
 
 
+@pytest.mark.parametrize(
+    ("limit_mib", "store_mib", "free_mib", "reserve_mib"),
+    [(8_192, 100, 7_000, 324), (2_048, 1, 1_900, 224), (1_024, 1, 900, 0), (8_192, 5_700, 2_000, 0), (8_192, 1, 64, 0)],
+)
+def test_watch_reserve_leaves_what_the_store_needs(monkeypatch, limit_mib, store_mib, free_mib, reserve_mib):
+    limit = MemoryLimit(limit_mib << 20, "RAM", free_mib << 20)
+    monkeypatch.setattr(response_memory, "read_memory_limit", lambda: limit)
+    monkeypatch.setattr(response_memory, "parse_status", lambda _: {"state_memory_bytes": store_mib << 20, "keys": 1})
+    link = SimpleNamespace(config=Config(), request=lambda *args: args[-1]((1, 1, 0)))
+    grpc_port = SimpleNamespace()
+    response_memory.ResponseMemory(link).configure_port(grpc_port)
+    assert grpc_port.measure_watch_reserve(300 << 20) == reserve_mib << 20
+
+
 def test_cancellation_frees_waiting_reading_and_sending_turns(port):
     calls = [*port.fill_lane(), port.start(), port.start()]
     port.settle()

@@ -69,29 +69,26 @@ async def test_largest_stalled_connections_are_closed_at_total_buffer_limit(monk
 
 
 @pytest.mark.parametrize(
-    ("is_watch", "size_mib", "max_slow_mib", "free_mib", "check_count", "closed_count"),
+    ("is_watch", "size_mib", "reserve_mib", "check_count", "closed_count"),
     [
-        (True, 3, 99, 99, 2, 0),
-        (False, 3, 99, 99, 1, 2),
-        (True, 4, 99, 99, 1, 1),
-        (True, 3, 7, 99, 1, 1),
-        (True, 3, 99, 7, 1, 2),
-        (True, 3, 99, 99, limits.MAX_UNREAD_CHECKS + 3, 2),
+        (True, 3, 5, 2, 0),
+        (False, 3, 5, 1, 2),
+        (True, 4, 5, 1, 1),
+        (True, 3, 0, 1, 2),
+        (True, 3, 5, limits.MAX_UNREAD_CHECKS + 3, 2),
     ],
 )
 async def test_only_watch_calls_that_have_not_stalled_use_the_reserve(
-    monkeypatch, is_watch, size_mib, max_slow_mib, free_mib, check_count, closed_count
+    monkeypatch, is_watch, size_mib, reserve_mib, check_count, closed_count
 ):
     monkeypatch.setattr(limits, "MAX_PORT_BUFFER_BYTES", 5 << 20)
-    monkeypatch.setattr(limits, "WATCH_RESERVE_BYTES", 5 << 20)
     arrivals, writers, exchanges = asyncio.Queue(), [], []
     with socket.socket() as bound_socket:
         bound_socket.bind(("127.0.0.1", 0))
         port = GrpcPort(arrivals.put_nowait, 10)
         await port.listen(bound_socket)
         port._limit_check_timer.cancel()
-        port.max_slow_buffer_bytes = max_slow_mib << 20
-        port.has_memory_for = lambda held_bytes: held_bytes <= free_mib << 20
+        port.measure_watch_reserve = lambda _held_bytes: reserve_mib << 20
         for _ in range(3):
             client = H2Connection()
             client.initiate_connection()

@@ -12,16 +12,18 @@ from __future__ import annotations
 from danube_raft.etcd.api.flow.node_link import NodeLink
 from danube_raft.etcd.api.flow.turns import BUDGET_DIVISOR, LONG_LANE, MAX_BUDGET_BYTES
 from danube_raft.etcd.api.service import INTERNAL_SUPERUSER, parse_status
+from danube_raft.etcd.grpc.limits import MAX_PORT_BUFFER_BYTES, WATCH_RESERVE_BYTES
 from danube_raft.etcd.grpc.port import GrpcPort
 from danube_raft.kv.record import DELETE_RESERVE_BYTES_PER_KEY
 from danube_raft.node.memory_budget import IDLE_BYTES, apply_limit_setting, required_free_bytes, required_memory_bytes
 from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.host import read_memory_limit
+from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire.client import REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 
 SPARE_SHARE_DIVISOR = 3
-"""The two lanes and the snapshot exports each get this fraction of the spare memory."""
+"""The two lanes, the snapshot exports and the watch reserve each get this fraction of the spare memory."""
 SLOW_BUFFER_DIVISOR = 4
 """Slow clients' incomplete requests, small responses and watch events are at most this fraction of the memory limit."""
 
@@ -38,7 +40,7 @@ class ResponseMemory:
         """Fit the buffers of a port to the memory limit."""
         if (limit := apply_limit_setting(self._link.config, read_memory_limit())) is not None:
             port.max_slow_buffer_bytes = limit.limit_bytes // SLOW_BUFFER_DIVISOR
-            port.has_memory_for = self.has_memory_for
+            port.measure_watch_reserve = self.measure_watch_reserve
 
     def configure_lanes(self) -> None:
         """Fit the lanes to the memory limit."""
@@ -76,7 +78,21 @@ class ResponseMemory:
         limit = apply_limit_setting(self._link.config, read_memory_limit())
         if limit is None:
             return 0
+        return self._count_spare_bytes(limit, held_bytes)
 
+    def measure_watch_reserve(self, held_bytes: int) -> int:
+        """Return how much of the port's watch reserve the node can spare, if the buffers hold `held_bytes` now."""
+        # The reply serves the next call.
+        self._link.request(INTERNAL_SUPERUSER, StatusOp.declaration.name, StatusOp(), self._on_status)
+        limit = apply_limit_setting(self._link.config, read_memory_limit())
+        if limit is None:
+            return WATCH_RESERVE_BYTES
+        unused_slow_bytes = limit.limit_bytes // SLOW_BUFFER_DIVISOR - MAX_PORT_BUFFER_BYTES
+        # The port's own limit comes out of the spare memory first.
+        spare_bytes = self._count_spare_bytes(limit, held_bytes) - MAX_PORT_BUFFER_BYTES // SPARE_SHARE_DIVISOR
+        return max(0, min(WATCH_RESERVE_BYTES, unused_slow_bytes, spare_bytes))
+
+    def _count_spare_bytes(self, limit: MemoryLimit, held_bytes: int) -> int:
         spare_bytes = limit.limit_bytes - required_memory_bytes(self._store_bytes)
         if limit.free_bytes is not None:
             free_bytes = limit.free_bytes - self._delete_reserve_bytes
