@@ -129,7 +129,7 @@ VALUES = {
     ],
     "Incomplete requests and unsent responses of all connections": [grpc_limits.MAX_PORT_BUFFER_BYTES],
     "Watch reserve": [grpc_limits.WATCH_RESERVE_BYTES],
-    "All buffers of slow clients": [],
+    "Buffers of slow clients, except large reads": [],
     "Canceled calls of a connection that had started": [
         grpc_limits.MAX_STREAM_RESET_BURST,
         grpc_limits.MAX_STREAM_RESETS_PER_S,
