@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+from contextlib import asynccontextmanager
 
 import pytest
 from h2.connection import H2Connection
@@ -41,31 +42,44 @@ def test_connection_has_tcp_nodelay():
     assert asyncio.run(run())
 
 
-async def test_largest_stalled_connections_are_closed_at_total_buffer_limit(monkeypatch):
-    """Each client stays below the limit of a connection, and together they could fill the memory."""
-    monkeypatch.setattr(limits, "MAX_PORT_BUFFER_BYTES", 5 << 20)
-    arrivals, writers = asyncio.Queue(), []
+@asynccontextmanager
+async def port_with_unread_responses(sizes):
+    """A port whose limits only the test checks. Each response has its own HTTP/2 client, which reads nothing."""
+    arrivals = asyncio.Queue()
+    writers = []
+    exchanges = []
     with socket.socket() as bound_socket:
         bound_socket.bind(("127.0.0.1", 0))
         port = GrpcPort(arrivals.put_nowait, 10)
         await port.listen(bound_socket)
         port._limit_check_timer.cancel()
-        exchanges = []
-        for size in (0, 1 << 20, 2 << 20, 3 << 20, 4 << 20):
-            client = H2Connection()
-            client.initiate_connection()
-            client.send_headers(1, REQUEST, end_stream=True)
-            writers.append((await asyncio.open_connection(*bound_socket.getsockname()))[1])
-            writers[-1].write(client.data_to_send())
-            exchanges.append(await arrivals.get())
-            exchanges[-1].send_headers(200, {})
-            exchanges[-1].write(bytes(size))
+        try:
+            for size in sizes:
+                client = H2Connection()
+                client.initiate_connection()
+                client.send_headers(1, REQUEST, end_stream=True)
+                _, writer = await asyncio.open_connection(*bound_socket.getsockname())
+                writers.append(writer)
+                writer.write(client.data_to_send())
+
+                exchange = await arrivals.get()
+                exchanges.append(exchange)
+                exchange.send_headers(200, {})
+                exchange.write(bytes(size))
+            yield port, exchanges
+        finally:
+            for writer in writers:
+                writer.close()
+            await port.drain(0)
+
+
+async def test_largest_stalled_connections_are_closed_at_total_buffer_limit(monkeypatch):
+    """Each client stays below the limit of a connection, and together they could fill the memory."""
+    monkeypatch.setattr(limits, "MAX_PORT_BUFFER_BYTES", 5 << 20)
+    async with port_with_unread_responses([0, 1 << 20, 2 << 20, 3 << 20, 4 << 20]) as (port, exchanges):
         port._enforce_connection_limits()
         await asyncio.gather(*map(closed_future, exchanges[3:]))
         assert [each.is_finished for each in exchanges] == [False, False, False, True, True]
-        for writer in writers:
-            writer.close()
-        await port.drain(0)
 
 
 @pytest.mark.parametrize(
@@ -82,32 +96,17 @@ async def test_only_watch_calls_that_have_not_stalled_use_the_reserve(
     monkeypatch, is_watch, size_mib, reserve_mib, check_count, closed_count
 ):
     monkeypatch.setattr(limits, "MAX_PORT_BUFFER_BYTES", 5 << 20)
-    arrivals, writers, exchanges = asyncio.Queue(), [], []
-    with socket.socket() as bound_socket:
-        bound_socket.bind(("127.0.0.1", 0))
-        port = GrpcPort(arrivals.put_nowait, 10)
-        await port.listen(bound_socket)
-        port._limit_check_timer.cancel()
+    async with port_with_unread_responses([size_mib << 20] * 3) as (port, exchanges):
         port.measure_watch_reserve = lambda _held_bytes: reserve_mib << 20
-        for _ in range(3):
-            client = H2Connection()
-            client.initiate_connection()
-            client.send_headers(1, REQUEST, end_stream=True)
-            writers.append((await asyncio.open_connection(*bound_socket.getsockname()))[1])
-            writers[-1].write(client.data_to_send())
-            exchanges.append(await arrivals.get())
-            exchanges[-1].is_watch = is_watch
-            exchanges[-1].send_headers(200, {})
-            exchanges[-1].write(bytes(size_mib << 20))
+        for exchange in exchanges:
+            exchange.is_watch = is_watch
+
         for _ in range(check_count):
             port._enforce_connection_limits()
             port._limit_check_timer.cancel()
             await next_iteration()
         assert sum(each.is_finished for each in exchanges) == closed_count
         assert all(each.is_connection_slow == (check_count > 1) for each in exchanges)
-        for writer in writers:
-            writer.close()
-        await port.drain(0)
 
 
 @pytest.mark.parametrize("writes_again", [True, False])
