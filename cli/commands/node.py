@@ -208,7 +208,7 @@ def recover(
     state, including the users and credentials that become valid again, and prompts for the node ID before it replaces a
     node's data. Run it with the node's settings and as the operating system user that runs the node.
     """
-    from .recovery_seeds import check_seeds
+    from .recovery_seeds import check_seeds, choose_joinable_backup
 
     if identity is not None and snapshot is None:
         raise typer.BadParameter("--identity requires --from")
@@ -222,7 +222,7 @@ def recover(
     # Reading the snapshot can take minutes, so the first check cannot know the backup yet.
     sibling = check_seeds(config, backup_id=None)
     state = _read_snapshot(config, snapshot, identity, skip_unsupported, bump_revision)
-    _recover(config, state, yes, sibling and check_seeds(config, state.backup_id))
+    _recover(config, state, yes, sibling and check_seeds(config, choose_joinable_backup(config, state)))
 
 
 def _load_node_config(options: Mapping[str, Any]) -> Config:
@@ -283,13 +283,14 @@ def _read_snapshot(
 def _recover(
     config: Config, state: SurvivingState | None, confirmed_node_id: str | None, sibling: NodeInfo | None = None
 ) -> None:
-    from danube_raft.offline.recover import create_cluster, read_data_dir
+    from danube_raft.node.boot import build_join_record
+    from danube_raft.offline.recover import create_cluster, create_joining_node, read_data_dir
     from danube_raft.offline.saved_snapshot import read_configuration
     from danube_raft.storage.data_dir import locate_store
     from danube_raft.storage.ownership import ROOT_UID
     from danube_raft.storage.recovered_dir import RecoveredDir
 
-    from .recovery_seeds import plan_replacement
+    from .recovery_seeds import choose_joinable_backup, plan_replacement
 
     directory = RecoveredDir(locate_store(config.data_dir))
     is_already_recovered = directory.acquire_for_recovery(expect_empty=state is not None)
@@ -303,7 +304,8 @@ def _recover(
 
             wall_ms = time.time_ns() // 1_000_000
             configuration = read_configuration(state.machine)
-            plan = plan_replacement(config, state.cluster_id, configuration, wall_ms, state.backup_id, sibling)
+            backup_id = choose_joinable_backup(config, state)
+            plan = plan_replacement(config, state.cluster_id, configuration, wall_ms, backup_id, sibling)
             for text in (*state.describe(), *plan.summary):
                 print_line(escape_controls(text))
             for text in state.list_clock_warnings(wall_ms):
@@ -311,20 +313,22 @@ def _recover(
             if old_identity is not None:
                 _confirm_node_id(old_identity.node_id, confirmed_node_id)
 
-            with ProgressBar("writing the new cluster"):
-                addresses = config.raft_address, config.client_address
-                create_cluster(
-                    directory, state, *addresses, secrets.randbelow, wall_ms, plan.cluster_ids, plan.recovery_ms
-                )
+            if plan.sibling is not None:
+                create_joining_node(directory, build_join_record(plan.sibling, wall_ms), secrets.randbelow)
+            else:
+                with ProgressBar("writing the new cluster"):
+                    addresses = config.raft_address, config.client_address
+                    create_cluster(
+                        directory, state, *addresses, secrets.randbelow, wall_ms, plan.cluster_ids, plan.recovery_ms
+                    )
         new_identity = directory.read_identity()
+        is_joining = not directory.has_log()
     finally:
         directory.release()
 
     assert new_identity is not None, "recovery must have written an identity file"
-    print_line(
-        f"{directory.path} now holds node {new_identity.node_id}, the only member of the new cluster "
-        f"{new_identity.cluster_id}"
-    )
+    membership = "which joins cluster" if is_joining else "the only member of the new cluster"
+    print_line(f"{directory.path} now holds node {new_identity.node_id}, {membership} {new_identity.cluster_id}")
     if (directory.path / "set-aside").exists():
         print_line(f"the old files are in {directory.path / 'set-aside'}")
     if (directory.path / "identity.json").stat().st_uid == ROOT_UID:
@@ -333,12 +337,24 @@ def _recover(
             f"`chown -R USER {shlex.quote(str(directory.path))}`"
         )
 
+    if is_joining:
+        print_line("next: start this node")
+    else:
+        _print_next_steps(config, is_restore=state is not None and bool(state.backup_id))
+
+
+def _print_next_steps(config: Config, *, is_restore: bool) -> None:
     print_line("next: 1. start this node")
+    if is_restore:
+        print_line(
+            "         It joins a seed node that already serves this backup. It does not serve while a seed node that "
+            "lists it runs another cluster that it does not replace"
+        )
     print_line(
         "      2. unless this is a trial: on each other host, move the old data directory away and start the node. "
         "It logs the command that adds it"
     )
-    if state is not None and state.backup_id:
+    if is_restore:
         print_line(
             "         Or restore the same backup there and start the node, which then joins without that command"
         )

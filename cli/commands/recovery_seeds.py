@@ -1,7 +1,8 @@
 """The checks of the seed nodes and old members that keep `danube-raft node recover` from leading to two clusters.
 
 - A seed node that has a leader belongs to a cluster that needs no recovery. The exception is a cluster that was
-  restored from the same backup, and still waits for this node to join it (`node/siblings.py`).
+  restored from the same backup, and still waits for this node to join it (`node/siblings.py`). The node then gets no
+  cluster of its own.
 - Empty nodes bootstrap a cluster only if all their seed nodes are empty (`node/bootstrap/handler.py`). With the
   recovered node in their lists, they wait for it, in any start order. Without it, they bootstrap an empty cluster.
 
@@ -22,21 +23,14 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from danube_raft.config import (
-    WILDCARD_HOSTS,
-    Config,
-    is_address,
-    is_same_address,
-    normalize_address,
-    normalize_addresses,
-)
+from danube_raft.config import WILDCARD_HOSTS, Config, is_same_address, normalize_address, normalize_addresses
 from danube_raft.config.addresses import is_on_this_host
-from danube_raft.config.peer_urls import peer_url_addresses
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import lookup
 from danube_raft.node.boot import read_cluster_keys
+from danube_raft.node.bootstrap.surviving_state import SurvivingState
 from danube_raft.node.key_delivery.listeners import ListenerKind, identify_listener
-from danube_raft.node.siblings import list_awaited_seeds
+from danube_raft.node.siblings import list_awaited_seeds, list_member_addresses
 from danube_raft.node.transport import peer_query
 from danube_raft.storage.cluster_key_file import read_delivered_keys
 from danube_raft.wire.address import split_host_port
@@ -80,6 +74,12 @@ def check_seeds(config: Config, backup_id: int | None = 0) -> NodeInfo | None:
     return sibling
 
 
+def choose_joinable_backup(config: Config, state: SurvivingState) -> int:
+    """Return the ID of the backup whose restores this host may join; 0 if the backup records the host as removed."""
+    was_removed = any(is_same_address(each.raft_addr, config.raft_address) for each in state.list_removed_hosts())
+    return 0 if was_removed else state.backup_id
+
+
 def _is_awaited_by(info: NodeInfo, config: Config, backup_id: int | None) -> bool:
     """Whether the other node serves a restore of this backup, and has this node as a seed but never as a member.
 
@@ -98,6 +98,8 @@ class Replacement(NamedTuple):
     cluster_ids: tuple[int, ...]
     recovery_ms: int
     summary: list[str]
+    sibling: NodeInfo | None = None
+    """The node whose cluster this node joins instead."""
 
 
 def plan_replacement(
@@ -116,7 +118,7 @@ def plan_replacement(
     if sibling is not None:
         return _plan_join(sibling)
     own_address = normalize_address(config.raft_address)
-    member_addresses = _list_member_addresses(configuration)
+    member_addresses = list_member_addresses(configuration)
     if not member_addresses:
         return _replace_nothing(cluster_id, "the state lists no member's address")
     has_member_address = bool(member_addresses & {own_address, *normalize_addresses(config.seed_nodes)})
@@ -136,7 +138,7 @@ def plan_replacement(
         responder_times_ms.append(live_configuration.recovery_ms)
         if not info.leader_id:
             continue
-        if info.cluster_id == cluster_id and own_address not in _list_member_addresses(live_configuration):
+        if info.cluster_id == cluster_id and own_address not in list_member_addresses(live_configuration):
             is_separate = True
         else:
             raise ConfigInvalid(
@@ -147,7 +149,11 @@ def plan_replacement(
 
     if is_separate:
         return _replace_nothing(cluster_id, f"the running cluster has no member at {own_address}")
-    summary = [f"replaces: cluster {cluster_id}, whose nodes exit when they reach the new cluster"]
+    announcement = (
+        f"replaces: cluster {cluster_id}, and any earlier recovery of it. Their nodes exit when they find the new "
+        "cluster at the address of one of their members"
+    )
+    summary = [announcement]
     if not responder_times_ms and member_addresses != {own_address}:
         summary.append(
             "warning: no other member has responded. If that cluster or an earlier recovery of it still runs, "
@@ -157,10 +163,8 @@ def plan_replacement(
 
 
 def _plan_join(sibling: NodeInfo) -> Replacement:
-    """Rank below the sibling, so that this node never stops it, even if it cannot reach it at its first start."""
-    configuration = unpack_configuration(sibling.configuration)
     line = f"joins: cluster {sibling.cluster_id} at {sibling.raft_addr}, which was restored from the same backup"
-    return Replacement(configuration.replaced_cluster_ids, configuration.recovery_ms - 1, [line])
+    return Replacement((), 0, [line], sibling)
 
 
 def _replace_nothing(cluster_id: int, cause: str) -> Replacement:
@@ -175,12 +179,6 @@ def _replace_nothing(cluster_id: int, cause: str) -> Replacement:
 def _is_trial_on_loopback(config: Config) -> bool:
     """Whether this is a trial with the cluster's seed nodes, none of which can join a node on loopback."""
     return is_on_this_host(config.raft_address) and not all(map(is_on_this_host, config.seed_nodes))
-
-
-def _list_member_addresses(configuration: Configuration) -> set[str]:
-    urls = [url for member in configuration.members for url in configuration.peer_urls(member.node_id)]
-    addresses = (*(member.raft_addr for member in configuration.members), *peer_url_addresses(urls))
-    return {normalize_address(address) for address in addresses if is_address(address)}
 
 
 def _query_members(config: Config, addresses: list[str]) -> dict[str, NodeInfo]:

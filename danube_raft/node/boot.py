@@ -13,12 +13,20 @@ from pathlib import Path
 from typing import NamedTuple, Self
 
 from danube_raft.config import Config
+from danube_raft.config.peer_urls import rows_with_several_urls
 from danube_raft.errors import DiskFailed
 from danube_raft.storage.cluster_key_file import read_delivered_keys
 from danube_raft.storage.data_dir import MAX_BOOTSTRAP_RECORD_BYTES, DataDir
 from danube_raft.wire import codec, peer
 from danube_raft.wire.credentials import ClusterKey, NodeKeys, read_file
-from danube_raft.wire.entry import BootstrapRecord, Configuration, EtcdMember, Member, pack_configuration
+from danube_raft.wire.entry import (
+    BootstrapRecord,
+    Configuration,
+    EtcdMember,
+    Member,
+    pack_configuration,
+    unpack_configuration,
+)
 
 
 class Identity(NamedTuple):
@@ -89,6 +97,19 @@ def pack_bootstrap_configuration(
     member_rows = [row for row in rows if row.node_id]
     payload = pack_configuration(configuration._replace(etcd_members=(*member_rows, *reservations)))
     return payload if len(payload) <= MAX_BOOTSTRAP_RECORD_BYTES else pack_configuration(configuration)
+
+
+def build_join_record(sibling: peer.NodeInfo, wall_ms: int) -> BootstrapRecord:
+    """Return the record with which a node joins a restore of its own backup, without an admin (`siblings.py`)."""
+    configuration = unpack_configuration(sibling.configuration)
+    origin = Configuration(
+        recovery_ms=configuration.recovery_ms,
+        source_cluster_id=configuration.source_cluster_id,
+        backup_id=configuration.backup_id,
+    )
+    rows = rows_with_several_urls(configuration)
+    packed_configuration = pack_bootstrap_configuration(configuration.members, rows, origin=origin)
+    return BootstrapRecord(sibling.cluster_id, sibling.node_id, packed_configuration, wall_ms)
 
 
 def requested_bootstrap_record(header: peer.Header, message: peer.PrepareInit) -> BootstrapRecord:

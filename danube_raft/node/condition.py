@@ -98,6 +98,14 @@ FAULTS: Final = (
         "check seed_nodes, which must list the nodes of one cluster only",
         details=lambda status: (first_sentence(str(status["other_cluster"])),),
     ),
+    BLOCKED_BY_OTHER_CLUSTER := Fault(
+        "blocked_by_other_cluster",
+        Ability.WRITE | Ability.GROW | Ability.READ,
+        "this restored cluster rejects requests, because the seed node {} runs another cluster",
+        'stop one of the two clusters; see "Two restored clusters" in docs/operate/recover.md',
+        details=lambda status: (status["blocked_by_other_cluster"],),
+        explains=("other_cluster",),
+    ),
     REPLACED_CLUSTER := Fault(
         "replaced_cluster",
         Ability(0),

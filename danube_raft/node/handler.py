@@ -243,6 +243,8 @@ class SeedPort(Enum):
 
     DOWN = auto()
     UNRELATED = auto()
+    RELATED = auto()
+    """It has shown this node's origin tag, and no other since."""
     STARTING = auto()
     UNKNOWN = auto()
 

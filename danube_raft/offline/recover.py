@@ -19,7 +19,11 @@ from danube_raft.etcd.files.reader import shortened_key_hint
 from danube_raft.kv.machine import Machine
 from danube_raft.node.bootstrap.state_time import StateTime
 from danube_raft.node.bootstrap.surviving_state import SurvivingState, write_store
-from danube_raft.offline.saved_snapshot import LoadedSnapshot, load_native, load_native_or_etcd_snapshot
+from danube_raft.offline.saved_snapshot import (
+    LoadedSnapshot,
+    load_native,
+    load_native_or_etcd_snapshot,
+)
 from danube_raft.storage import durable_mark
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, SNAPSHOTS_DIR, DataDir, SavedIdentity
 from danube_raft.storage.durable_mark import MarkFile
@@ -29,7 +33,13 @@ from danube_raft.storage.recovered_dir import RecoveredDir
 from danube_raft.storage.recovery import LogPosition
 from danube_raft.storage.snapshot_file import NAME_PATTERN
 from danube_raft.storage.snapshot_store import SnapshotDir
-from danube_raft.wire.entry import VOTER, BootstrapRecord, Configuration, Member, pack_configuration
+from danube_raft.wire.entry import (
+    VOTER,
+    BootstrapRecord,
+    Configuration,
+    Member,
+    pack_configuration,
+)
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, MAX_INTEGER
 
 _TRY_OTHER_BACKUP_HINT = "Use the data directory of another node, or a snapshot (--from)"
@@ -166,8 +176,9 @@ def create_cluster(
             members = (Member(node_id, VOTER, raft_address, client_address, public_key),)
             configuration = Configuration(
                 members,
+                history=state.list_removed_hosts(),
                 replaced_cluster_ids=replaced_cluster_ids,
-                recovery_ms=recovery_ms or wall_ms,
+                recovery_ms=recovery_ms,
                 source_cluster_id=state.source_cluster_id,
                 backup_id=state.backup_id,
             )
@@ -178,5 +189,21 @@ def create_cluster(
 
             identity = new_dir.join_cluster(cluster_id)
             write_store(path, state, identity, packed_configuration, wall_ms)
+        finally:
+            new_dir.release()
+
+
+def create_joining_node(data_dir: RecoveredDir, record: BootstrapRecord, random_below: Callable[[int], int]) -> None:
+    """Fill the locked, empty `data_dir` for a node that joins the cluster of `record`. Durable on return.
+
+    It gets no state, so it can never serve the backup as a second cluster. Raises DiskFailed.
+    """
+    with data_dir.replace_files() as path:
+        new_dir = DataDir(path)
+        new_dir.acquire()
+        try:
+            new_dir.load_or_create_identity(random_below)
+            new_dir.save_bootstrap_record(record)
+            new_dir.join_cluster(record.cluster_id)
         finally:
             new_dir.release()

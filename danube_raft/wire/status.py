@@ -209,6 +209,8 @@ class ConsensusStatus(_SharedStatus, total=False):
     """Whether `etcd_members` has yet to list this node with its current name and URLs."""
     other_cluster: str
     """Human-readable text about a seed node that belongs to another cluster."""
+    blocked_by_other_cluster: str
+    """The address of a seed node whose cluster keeps this restored cluster from serving. Absent if there is none."""
     replaced_cluster: str
     """The address of a seed node at which a replaced cluster still has a leader. Absent if there is none."""
     replaced_cluster_ids: Sequence[int]

@@ -1,6 +1,7 @@
 """Real nodes that are all restored from one backup. tests/simulator/test_restores.py draws orders and faults."""
 
 import contextlib
+import gzip
 import shutil
 import signal
 import socket
@@ -10,13 +11,14 @@ from itertools import permutations
 import pytest
 
 from danube_raft import MetadataStore, Node
-from danube_raft.errors import ClusterReplaced, DanubeRaftError
+from danube_raft.errors import DanubeRaftError, NoLeader
 from danube_raft.node.bootstrap.restored import REPLY_WAIT_MS
 from danube_raft.node.key_delivery.listeners import fetch_origin_tag
 from danube_raft.node.transport import first_start
 from danube_raft.node.transport.origin_tag import NOT_RESTORED
 from danube_raft.storage.cluster_key_file import save_delivered_keys
 from danube_raft.wire.credentials import ClusterKey
+from tests.cli.procedures.data_directories import ETCD_SNAPSHOT
 from tests.support.credentials.peer_ca import PeerCa
 from tests.support.etcd.hosts import DANUBE_RAFT, Hosts, encode
 from tests.support.nodes.real_cluster import RealCluster, hold_for
@@ -136,7 +138,6 @@ def _endless_waits(monkeypatch):
     for name in (
         "bootstrap.restored.REPLY_WAIT_MS",
         "key_delivery.restored.REPLY_WAIT_S",
-        "key_delivery.restored.DELIVERY_WAIT_S",
         "transport.first_start.STARTING_SILENCE_S",
     ):
         monkeypatch.setattr(f"danube_raft.node.{name}", 1_000 * START_S)
@@ -249,6 +250,7 @@ def test_running_restore_accepts_only_a_new_host_with_its_backup(tmp_path):
         assert "has a leader" in restore(second, plant_backup(tmp_path / "other", b"2"), check=False).stderr
         for node, started_nodes in ((second, [first, second]), (third, cluster.nodes)):
             assert "joins: cluster" in restore(node, backup).stdout
+            assert not (node.data_dir / "log").exists(), "it must be unable to serve a cluster of its own"
             node.start()
             await_one_cluster(cluster, started_nodes)
 
@@ -259,8 +261,20 @@ def test_running_restore_accepts_only_a_new_host_with_its_backup(tmp_path):
         assert "stop all its nodes first" in restore(third, backup, check=False).stderr
 
 
+def await_log(cluster, node, text):
+    cluster.until(lambda: node.count_in_log(text), f"{text!r} in the log of {node.name}")
+
+
+def await_rejections(cluster, node):
+    call(cluster, node, lambda store: store.status().get("blocked_by_other_cluster"))
+    with MetadataStore(f"unix:{node.data_dir}/run/clients", timeout_ms=500) as store:
+        for request in (partial(store.get, "/a"), partial(store.put, "/a", 2)):
+            with pytest.raises(NoLeader, match="runs another cluster"):
+                request()
+
+
 @pytest.mark.parametrize("other_value", [b"1", b"2"], ids=["same-backup", "other-backup"])
-def test_earlier_restore_exits_after_a_partition(tmp_path, other_value):
+def test_two_restores_keep_their_writes_after_a_partition(tmp_path, other_value):
     with new_cluster(tmp_path, "key", nodes=2, proxied=True) as cluster:
         earlier, later = cluster.nodes
         cluster.isolate(later)
@@ -271,11 +285,97 @@ def test_earlier_restore_exits_after_a_partition(tmp_path, other_value):
             call(cluster, node, lambda store, name=node.name: store.put("/owner", name))
 
         cluster.heal()
-        assert earlier.process.wait(START_S) == ClusterReplaced.exit_code
-        assert earlier.count_in_log("another recovery that runs at the seed node")
-        assert (earlier.data_dir / "replaced.json").exists()
-        assert (earlier.data_dir / "log").exists()
-        assert call(cluster, later, lambda store: store.get("/owner")).value == later.name
+        for node in cluster.nodes:
+            await_rejections(cluster, node)
+            assert call(cluster, node, lambda store: store.get("/owner", consistency="stale")).value == node.name
+        endpoint = f"unix:{later.data_dir}/run/clients"
+        later.run(
+            "snapshot",
+            "save",
+            str(tmp_path / "later.snap"),
+            "--consistency",
+            "stale",
+            "--endpoints",
+            endpoint,
+            check=True,
+        )
+        later.stop()
+        earlier.stop()
+        earlier.start()
+        assert call(cluster, earlier, lambda store: store.get("/owner")).value == earlier.name
+
+
+@pytest.mark.parametrize("protection", ["key", "certificates"])
+def test_restore_with_wrong_credentials_waits_and_then_joins(tmp_path, protection):
+    backup = plant_backup(tmp_path / "saved")
+    with new_cluster(tmp_path, protection, nodes=2) as cluster:
+        first, second = cluster.nodes
+        for node in cluster.nodes:
+            restore(node, backup)
+        call(cluster, first.start(), lambda store: store.put("/b", 1))
+
+        environment = dict(second.environment)
+        (directory := tmp_path / "wrong").mkdir()
+        if protection == "key":
+            second.run("key", "new", cwd=directory, check=True)
+            settings = {"cluster_key_file": directory / "cluster.key"}
+        else:
+            settings = PeerCa(directory / "ca").issue(second.name)
+        second.environment |= {f"DANUBE_RAFT_{name.upper()}": str(value) for name, value in settings.items()}
+        second.spawn()
+        await_log(cluster, second, "a restore of the same cluster, but")
+        second.stop()
+        assert not second.count_in_log("this node serves it")
+
+        second.environment = environment
+        await_one_cluster(cluster, [first, second.start()])
+        assert call(cluster, second, lambda store: store.get("/b")).value == 1
+
+
+@pytest.mark.parametrize("protection", ["none", "certificates"])
+def test_restores_of_different_backups_wait_for_the_operator(tmp_path, protection):
+    backup = plant_backup(tmp_path / "saved")
+    with new_cluster(tmp_path, protection, nodes=2) as cluster:
+        first, second = cluster.nodes
+        restore(first, backup)
+        restore(second, plant_backup(tmp_path / "other", b"2"))
+        first.start()
+        second.spawn()
+        await_log(cluster, second, "To serve this backup instead")
+        assert not second.count_in_log("this node serves it")
+        await_one_cluster(cluster, [first])
+
+
+def test_host_that_the_backup_records_as_removed_needs_an_admin(tmp_path):
+    backup = str(tmp_path / "backup.snap")
+    with new_cluster(tmp_path, "key") as cluster:
+        first, second, removed = cluster.nodes
+        for node in cluster.nodes:
+            del node.environment["DANUBE_RAFT_EXPECT_DATA"]
+        cluster.restart(*cluster.nodes)
+        endpoint = "--endpoints", f"unix:{first.data_dir}/run/clients"
+        call(cluster, first, lambda store: store.put("/a", 1))
+        removed.stop()
+        first.run("members", "remove", removed.raft_endpoint, *endpoint, check=True)
+        first.run("snapshot", "save", backup, *endpoint, check=True)
+        for node in (first, second):
+            node.stop()
+        for node in cluster.nodes:
+            shutil.rmtree(node.data_dir)
+            restore(node, backup)
+
+        cluster.restart(first, second)
+        await_one_cluster(cluster, [first, second])
+        removed.spawn()
+        await_log(cluster, removed, "needs an admin to join")
+        removed.stop()
+        shutil.rmtree(removed.data_dir)
+        assert "has a leader" in restore(removed, backup, check=False).stderr
+        await_one_cluster(cluster, [first, second])
+
+        removed.spawn()
+        first.run("members", "add", removed.raft_endpoint, *endpoint, check=True)
+        await_one_cluster(cluster, [first, second, removed.await_ready()])
 
 
 @pytest.mark.parametrize("order", ORDERS, ids=name_order)
@@ -287,15 +387,7 @@ def test_restored_members_with_etcds_flags_form_one_cluster(tmp_path, scheme, or
         for host in hosts:
             if scheme == "https":
                 host.use_certificate(*files, "peer-")
-            options = (
-                "--data-dir",
-                str(host.data_dir),
-                "--raft-advertise",
-                host.peer_address,
-                "--client-listen",
-                "local",
-            )
-            RealNode(host.data_dir).run("node", "recover", *options, "--from", backup, check=True)
+            recover_for_etcds_flags(host, backup)
 
         def has_published(host, started_hosts):
             return sorted(row.get("name", "") for row in host.list_members()) == sorted(h.name for h in started_hosts)
@@ -317,3 +409,44 @@ def test_restored_members_with_etcds_flags_form_one_cluster(tmp_path, scheme, or
         hosts[0].put("/b", "2")
         for host in hosts:
             assert [record["key"] for record in host.read_state()[3]] == [encode("/a"), encode("/b")]
+
+
+def recover_for_etcds_flags(host, backup, *arguments):
+    options = "--data-dir", str(host.data_dir), "--raft-advertise", host.peer_address, "--client-listen", "local"
+    return (
+        RealNode(host.data_dir).run("node", "recover", *options, *arguments, "--from", str(backup), check=True).stdout
+    )
+
+
+def test_host_with_etcds_flags_joins_as_printed(tmp_path):
+    backup = plant_backup(tmp_path / "saved")
+    with Hosts(tmp_path, 2, "http") as hosts:
+        first, second = hosts
+        recover_for_etcds_flags(first, backup)
+        first.start(*DANUBE_RAFT)
+        first.await_serving()
+        seeds = "--seed-nodes", f"{first.peer_address},{second.peer_address}", "--insecure"
+        assert "joins: cluster" in recover_for_etcds_flags(second, backup, *seeds)
+        second.start(*DANUBE_RAFT)
+        second.await_serving()
+        until(lambda: {row.get("name") for row in first.list_members()} == {first.name, second.name}, "two members")
+
+
+def test_host_that_is_rebuilt_from_etcds_snapshot_stops_no_node(tmp_path):
+    (snapshot := tmp_path / "etcd.db").write_bytes(gzip.decompress(ETCD_SNAPSHOT.read_bytes()))
+    with new_cluster(tmp_path, "key") as cluster:
+        *intact, rebuilt = cluster.nodes
+        for node in cluster.nodes:
+            restore(node, str(snapshot))
+        cluster.restart(*cluster.nodes)
+        call(cluster, rebuilt, lambda store: [row["kind"] for row in store.members()] == ["voter"] * 3)
+        call(cluster, rebuilt, lambda store: store.put("/b", 1))
+        cluster.kill_everything()
+
+        shutil.rmtree(rebuilt.data_dir)
+        assert "replaces NOTHING" in restore(rebuilt, str(snapshot)).stdout
+        rebuilt.start()
+        cluster.restart(*intact)
+        await_rejections(cluster, rebuilt)
+        for node in intact:
+            assert call(cluster, node, lambda store: store.get("/b")).value == 1

@@ -1,16 +1,17 @@
 """Hosts that were restored from backups, in virtual time: their first start, and then the real handlers of a node.
 
 Between the two, a host's port is silent for a drawn time, as it is while the supervisor starts the processes. The port
-of a stopped host is silent too, or else refuses connections.
+of a stopped host is silent too, or else refuses connections. Hosts with different cluster keys exchange no messages,
+but see each other's ports.
 """
 
 import random
-from contextlib import suppress
 
 from danube_raft.config import Config
 from danube_raft.errors import ClusterReplaced
 from danube_raft.node.bootstrap.restored import REPLY_WAIT_MS, RestoredBootstrap
 from danube_raft.node.handler import PEERS, SEED, SeedPort, SendFailed
+from danube_raft.node.transport.origin_tag import compute_origin_tag
 from danube_raft.wire import peer
 from danube_raft.wire.entry import VOTER, BootstrapRecord, Configuration, Member, pack_configuration
 from tests.simulator.memory_data_dir import MemoryDataDir
@@ -40,6 +41,7 @@ class UndecidedNode:
         )
         self.handlers = {"bootstrap": self.handler}
         self.to_peers, self.queries, self.peer_replies, self._queue = [], [], [], []
+        self._related_addresses = set()
 
     def queue_peer_message(self, item):
         self._queue.append((PEERS, item))
@@ -50,7 +52,12 @@ class UndecidedNode:
     def _read_seed_port(self, address):
         world = self.host.world
         hosts = [host for host in world.hosts if host.address == address]
-        is_down = all(not host.is_up and world.can_reach(self.node_id, host.node_id) for host in hosts)
+        connected_hosts = [host for host in hosts if world.is_connected(self.host, host)]
+        if any(host.is_responding and host.origin_tag == self.host.origin_tag for host in connected_hosts):
+            self._related_addresses.add(address)
+        if address in self._related_addresses:
+            return SeedPort.RELATED
+        is_down = connected_hosts == hosts and not any(host.is_up for host in hosts)
         return SeedPort.DOWN if world.has_refusals and is_down else SeedPort.UNKNOWN
 
     def step(self, _name):
@@ -105,12 +112,14 @@ class RestoredHost:
         )
         self.boot_at, self.exit_message, self.serving_node = None, "", None
         self.crash_probability = 0
+        self.cluster_key = "right"
 
         member = Member(self.node_id, VOTER, self.config.raft_address, self.config.client_address)
         # Few distinct times, so that some are equal.
         recovery_ms = world.random.randrange(1, 4)
         defaults = {"recovery_ms": recovery_ms, "source_cluster_id": SOURCE_CLUSTER_ID, "backup_id": BACKUP_ID}
         self.configuration = Configuration((member,), **defaults | origin)
+        self.origin_tag = compute_origin_tag(self.configuration.source_cluster_id, self.configuration.backup_id)
         self.data_dir = MemoryDataDir(self.node_id, self._reach_crash_point)
         packed_configuration = pack_configuration(self.configuration)
         self.data_dir.save_bootstrap_record(BootstrapRecord(self.own_cluster_id, self.node_id, packed_configuration, 1))
@@ -127,7 +136,25 @@ class RestoredHost:
 
     @property
     def is_up(self):
-        return self.boot_at is not None or self.node_id in self.world.nodes.keys() - self.world.down
+        return self.boot_at is not None or self.is_responding
+
+    @property
+    def is_responding(self):
+        return self.node_id in self.world.nodes and self.node_id not in self.world.down
+
+    @property
+    def wait_reason(self):
+        """What the host waits for before its first boot; empty if it does not wait."""
+        node = self.world.nodes.get(self.node_id)
+        return node.handler.wait_reason if self.is_responding and isinstance(node, UndecidedNode) else ""
+
+    def restart(self):
+        self.stop()
+        self.start()
+
+    def put(self, key):
+        """Return whether the cluster has acknowledged the write."""
+        return self.world.call(self.serving_node, "put", key, b"1")[0] == 0
 
     def start(self):
         if self.is_up or self.exit_message:
@@ -166,13 +193,19 @@ class RestoreWorld(SteppedCluster):
         self.has_refusals = has_refusals
         self.random = random.Random(seed)
         self.hosts, self.cut_links = [], set()
+        self._hosts_by_id = {}
 
     def restore(self, *arguments, **origin):
         self.hosts.append(host := RestoredHost(self, *arguments, **origin))
+        self._hosts_by_id[host.node_id] = host
         return host
 
+    def is_connected(self, host, other):
+        return self.cut_links.isdisjoint(((host.node_id, other.node_id), (other.node_id, host.node_id)))
+
     def can_reach(self, sender_id, receiver_id):
-        return (sender_id, receiver_id) not in self.cut_links
+        has_same_key = self._hosts_by_id[sender_id].cluster_key == self._hosts_by_id[receiver_id].cluster_key
+        return has_same_key and (sender_id, receiver_id) not in self.cut_links
 
     def is_listening(self, address):
         return any(self.listen_addresses[node.node_id] == address for node in self.running_nodes())
@@ -202,9 +235,7 @@ class RestoreWorld(SteppedCluster):
         return all(core.leader_id and set(core.configuration.voters) == node_ids for core in cores)
 
     def _describe(self, host):
-        with suppress(AttributeError, KeyError):
-            return host.address, self.nodes[host.node_id].handler.wait_reason
-        return host.address, host.cluster_id, host.exit_message
+        return host.address, host.cluster_id, host.wait_reason or host.exit_message
 
     def _check_invariants(self):
         served_hosts = [host for host in self.hosts if host.has_served_own_recovery]

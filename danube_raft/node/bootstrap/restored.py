@@ -1,23 +1,19 @@
-"""The first start of a restored node: it serves its own recovery, or joins that of a seed with the same backup.
+"""The first start of a restored node: it serves its own recovery, joins a sibling, or waits (`siblings.py`).
 
-A *sibling* here is a seed that was restored from this node's backup, and has this node among its seeds (`siblings.py`).
+A *rival* is a seed that lists this node, and that is restored or runs a cluster which this recovery does not replace.
 
 Invariants:
 
 1. *Nothing is discarded that has served.* A node is *undecided* only until its first boot epoch, which is durable
    before any of its processes starts (`storage/data_dir.py`). Only an undecided node sets its files aside.
-2. *One recovery serves,* if every restored node reaches every sibling that is undecided or has served. A node replies
-   before it decides, so of two nodes at least one sees the other. That node serves only if the other has yielded to it.
-   A node yields to a sibling that has served, or else to the lowest node ID, for as long as it sees that sibling.
+2. *A node serves only if every rival that it has seen has yielded to it.* Undecided siblings yield to the lowest node
+   ID, and reply before they decide, so at most one serves if they reach each other. A rival that falls silent still
+   counts, because it may have served. So does a port that shows this node's origin tag, but never replies.
 3. *A copy joins nothing.* A node joins only after that cluster has queried it, which shows that the cluster's seed
    address leads to this node, and not to another host with the same settings.
 
-A restore on one host must not wait for the others. A seed therefore counts as absent if its port is closed, silent or
-unrelated (`transport/first_start.py`), or if it is not starting and has not replied within `REPLY_WAIT_MS`. If an
-absent seed has served too, one of the two recoveries exits when they meet.
-
-A sibling that this restore is meant to replace does not count either: one that has lost its quorum, or one that
-`node recover` has found stopped on this host.
+A restore on one host must not wait for the others. A seed that it has not seen counts as absent if its port is closed,
+silent or unrelated (`transport/first_start.py`), or if it is not starting and has not replied within `REPLY_WAIT_MS`.
 """
 
 from __future__ import annotations
@@ -26,36 +22,26 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from danube_raft.config import Config
-from danube_raft.config.peer_urls import MemberUrls, rows_with_several_urls
-from danube_raft.node.boot import Identity, pack_bootstrap_configuration, reply_to_prepare_init
+from danube_raft.config import Config, is_same_address
+from danube_raft.config.peer_urls import MemberUrls
+from danube_raft.node.boot import Identity, build_join_record, reply_to_prepare_init
 from danube_raft.node.bootstrap.seeds import Seed, Seeds
 from danube_raft.node.handler import PEERS, FromPeer, Handler, SeedPort, SendFailed, ToPeer
-from danube_raft.node.siblings import has_member_at, is_mutual_seed, is_replaced, may_have_removed
+from danube_raft.node.siblings import SERVE_ANYWAY_HINT, is_mutual_seed, is_replaced, may_have_removed
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import peer
-from danube_raft.wire.entry import VOTER, BootstrapRecord, Configuration, Member, unpack_configuration
+from danube_raft.wire.entry import VOTER, Configuration, Member, unpack_configuration
 
 REPLY_WAIT_MS = 2_000
 """How long a seed may take for its first reply, if the state of its port is unknown."""
-SIBLING_SILENCE_MS = 10_000
-"""How long a sibling that has replied may be silent before it counts as absent."""
-ELECTION_WAIT_MS = 10_000
-"""How long after this node's start a sibling may lack a leader before it counts as having lost its quorum."""
 LOG_INTERVAL_MS = 10_000
+_ADD_HINT = "To add this host to that cluster, move its data directory away and restart the node"
 
 log = logging.getLogger("danube_raft.forming")
 
 
 def _read_configuration(info: peer.NodeInfo) -> Configuration:
-    return unpack_configuration(info.configuration) if info.configuration else Configuration()
-
-
-def _lacks_quorum(info: peer.NodeInfo) -> bool:
-    """Whether the node has no leader, although it has loaded its log and is not about to elect itself."""
-    if info.leader_id or not info.latest_configuration:
-        return False
-    return unpack_configuration(info.latest_configuration).voters != (info.node_id,)
+    return unpack_configuration(info.latest_configuration) if info.latest_configuration else Configuration()
 
 
 class RestoredBootstrap(Handler):
@@ -164,78 +150,80 @@ class RestoredBootstrap(Handler):
 
     def _decide(self, waited_ms: int, now: int) -> str:
         """Return what the node waits for; empty if it has joined a sibling, or is to serve its own recovery."""
-        siblings = self._list_siblings(now)
-        if waited_ms >= ELECTION_WAIT_MS:
-            siblings = [(seed, info) for seed, info in siblings if not _lacks_quorum(info)]
-        if decided_siblings := [info for _, info in siblings if not info.is_undecided]:
-            return self._join_sibling(decided_siblings)
+        rivals = [(seed, seed.info) for seed in self._seeds.others if seed.info and self._is_rival(seed, seed.info)]
+        for seed, info in rivals:
+            if obstacle := self._describe_obstacle(info):
+                return f"not serving, because the seed node {seed.address} {obstacle}. {SERVE_ANYWAY_HINT}"
+        if decided_rivals := [(seed, info) for seed, info in rivals if not info.is_undecided]:
+            return self._join_sibling(decided_rivals, now)
 
         own_id = self._own_member.node_id
-        self._preferred_node_id = min([own_id, *(info.node_id for _, info in siblings)])
-        for seed, info in siblings:
+        candidates = [self._own_member, *(info for _, info in rivals)]
+        _, self._preferred_node_id = min((self._was_removed(each.raft_addr), each.node_id) for each in candidates)
+        for seed, info in rivals:
             has_yielded = info.leader_id == own_id and seed.has_recent_reply(now)
             if not has_yielded:
-                return f"waiting for {info.raft_addr}, which was restored from the same backup, to serve or to join"
+                return f"waiting for {seed.address}, which has the same backup, to serve or join. {SERVE_ANYWAY_HINT}"
 
-        if any(self._may_still_reply(seed, waited_ms) for seed in self._seeds.others):
+        silent_seeds = [seed for seed in self._seeds.others if seed.info is None]
+        for seed in silent_seeds:
+            if waited_ms >= REPLY_WAIT_MS and self._read_seed_port(seed.address) is SeedPort.RELATED:
+                obstacle = "seems to run a restore of the same cluster, but with another cluster key"
+                return f"not serving, because the seed node {seed.address} {obstacle}. {SERVE_ANYWAY_HINT}"
+        if any(self._may_still_reply(seed, waited_ms) for seed in silent_seeds):
             return "querying the seed nodes for a cluster that was restored from the same backup"
-        silent_addresses = [seed.address for seed in self._seeds.others if not seed.has_recent_reply(now)]
         log.info(
             "found no seed node that serves this backup, so this node serves it as cluster %d%s",
             self._identity.cluster_id,
-            f"; down, unreachable, unrelated or with another cluster key: {', '.join(silent_addresses)}"
-            if silent_addresses
-            else "",
+            "".join(f"; {seed.address} is down, unreachable or unrelated" for seed in silent_seeds),
         )
         return ""
 
     def _may_still_reply(self, seed: Seed, waited_ms: int) -> bool:
-        if seed.info is not None:
-            return False
         states = set(map(self._read_seed_port, seed.dial_addresses))
-        return SeedPort.STARTING in states or (SeedPort.UNKNOWN in states and waited_ms < REPLY_WAIT_MS)
+        is_open = bool(states & {SeedPort.UNKNOWN, SeedPort.RELATED})
+        return SeedPort.STARTING in states or (is_open and waited_ms < REPLY_WAIT_MS)
 
-    def _list_siblings(self, now: int) -> list[tuple[Seed, peer.NodeInfo]]:
+    def _is_rival(self, seed: Seed, info: peer.NodeInfo) -> bool:
         address = self._own_member.raft_addr
-        return [
-            (seed, info)
-            for seed in self._seeds.others
-            if (info := seed.info) is not None
-            and seed.has_recent_reply(now, SIBLING_SILENCE_MS)
-            and info.backup_id == self._backup_id
+        rival = info.cluster_id, _read_configuration(info)
+        return (
+            bool(info.backup_id or info.initialised)
             and is_mutual_seed(self._seeds.addresses, address, seed.address, info, is_own_seed=self._seeds.has_own_node)
-            and not may_have_removed(_read_configuration(info), address)
-            and not self._is_reset_of(info)
-        ]
-
-    def _is_reset_of(self, info: peer.NodeInfo) -> bool:
-        """Whether this node was restored on a member's host, in order to reset that cluster to the backup."""
-        configuration = _read_configuration(info)
-        is_replacement = is_replaced(info.cluster_id, configuration, self._identity.cluster_id, self._configuration)
-        return is_replacement and has_member_at(configuration, self._own_member.raft_addr)
-
-    def _join_sibling(self, siblings: list[peer.NodeInfo]) -> str:
-        """Join the latest recovery among these, if it is ready. Returns what the node waits for."""
-        info = max(siblings, key=lambda each: (_read_configuration(each).recovery_ms, each.cluster_id, each.leader_id))
-        self._preferred_node_id = info.node_id
-        name = f"cluster {info.cluster_id} at {info.raft_addr}, which was restored from the same backup,"
-        if not (info.leader_id and info.configuration_index):
-            return f"waiting for {name} to elect a leader"
-        if info.cluster_id not in self._querying_cluster_ids:
-            return (
-                f"waiting for {name} to reach this node at {self._own_member.raft_addr}. "
-                "For a trial restore, remove seed_nodes"
-            )
-
-        configuration = _read_configuration(info)
-        origin = Configuration(
-            recovery_ms=configuration.recovery_ms,
-            source_cluster_id=configuration.source_cluster_id,
-            backup_id=configuration.backup_id,
+            and not is_replaced(*rival, self._identity.cluster_id, self._configuration)
         )
-        rows = rows_with_several_urls(configuration)
-        packed_configuration = pack_bootstrap_configuration(configuration.members, rows, origin=origin)
-        record = BootstrapRecord(info.cluster_id, info.node_id, packed_configuration, self._wall_clock_ms())
-        self._data_dir.join_sibling(record)
+
+    def _was_removed(self, address: str) -> bool:
+        """Whether the backup records this host as removed. Such records are all the history of an undecided node."""
+        return any(is_same_address(removal.raft_addr, address) for removal in self._configuration.history)
+
+    def _describe_obstacle(self, rival: peer.NodeInfo) -> str:
+        """Return why this node cannot share a cluster with the rival; empty if it can, or if that is still unknown."""
+        if rival.backup_id != self._backup_id:
+            return f"belongs to cluster {rival.cluster_id}, which was not restored from this backup. {_ADD_HINT}"
+        configuration = _read_configuration(rival)
+        if not configuration.members:
+            return ""
+        if all(self._was_removed(member.raft_addr) for member in configuration.members):
+            return "serves this backup on a host that the backup records as removed"
+        if self._was_removed(self._own_member.raft_addr) or may_have_removed(configuration, self._own_member.raft_addr):
+            return f"serves this backup, but this host may have been removed, and needs an admin to join. {_ADD_HINT}"
+        return ""
+
+    def _join_sibling(self, siblings: list[tuple[Seed, peer.NodeInfo]], now: int) -> str:
+        """Join the cluster of these seeds, if it is ready. Returns what the node waits for."""
+        seed, info = max(siblings, key=lambda sibling: (sibling[0].has_recent_reply(now), sibling[1].leader_id))
+        self._preferred_node_id = info.node_id
+        name = f"cluster {info.cluster_id} at {seed.address}, which was restored from the same backup,"
+        if any(other.cluster_id != info.cluster_id for _, other in siblings):
+            return (
+                "not serving, because two clusters at the seed nodes serve this backup. Stop one, and restart this node"
+            )
+        if not (seed.has_recent_reply(now) and info.leader_id and info.configuration_index):
+            return f"waiting for {name} to respond and to have a leader. {SERVE_ANYWAY_HINT}"
+        if info.cluster_id not in self._querying_cluster_ids:
+            return f"waiting for {name} to reach {self._own_member.raft_addr}. For a trial restore, remove seed_nodes"
+
+        self._data_dir.join_sibling(build_join_record(info, self._wall_clock_ms()))
         log.info("joined %s and moved this node's restored files to set-aside", name)
         return ""

@@ -11,6 +11,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
+from danube_raft.config import normalize_address
 from danube_raft.kv.accounts import UNBOUNDED_END, Account, Permission
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.recovery_jump import RecoveryJump
@@ -18,6 +19,7 @@ from danube_raft.kv.relocation import continue_etcd_revisions, list_numbers_ahea
 from danube_raft.kv.snapshot import encode
 from danube_raft.kv.users import User, Users
 from danube_raft.node.bootstrap.state_time import StateTime
+from danube_raft.node.siblings import list_member_addresses
 from danube_raft.storage import durable_mark, snapshot_file
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, SavedIdentity
@@ -28,10 +30,12 @@ from danube_raft.storage.recovery import LogBase, LogPosition
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
 from danube_raft.wire.byte_key import quote_name
-from danube_raft.wire.entry import HardState
+from danube_raft.wire.entry import MAX_MEMBER_HISTORY, HardState, MemberChangeRecord, unpack_configuration
 
 MAX_CLOCK_SKEW_MS = 60_000
 MAX_LISTED_NUMBERS = 3
+MAX_REMOVED_HOSTS = MAX_MEMBER_HISTORY // 2
+"""Restored hosts join only until the history of members is full, so it must have room for them."""
 _RESTORED_CREDENTIALS_WARNING = (
     "warning: the new cluster accepts the access keys and passwords that these users had in this state, and grants "
     "these permissions, even if they were removed or replaced later. Repeat those changes after the node has started"
@@ -73,6 +77,19 @@ class SurvivingState(NamedTuple):
             *[f"left out: {text}" for text in self.omissions],
             *[f"warning: {text}" for text in self.warnings],
         ]
+
+    def list_removed_hosts(self) -> tuple[MemberChangeRecord, ...]:
+        """Return a record for each host that a backup records as removed, and that needs an admin to join a restore."""
+        if not (self.backup_id and self.machine.configuration):
+            return ()
+        configuration = unpack_configuration(self.machine.configuration)
+        member_addresses = list_member_addresses(configuration)
+        removals = {
+            address: change._replace(reason="it was removed before the backup")
+            for change in configuration.history
+            if change.action == "removed" and (address := normalize_address(change.raft_addr)) not in member_addresses
+        }
+        return tuple(removals.values())[-MAX_REMOVED_HOSTS:]
 
     def list_clock_warnings(self, wall_ms: int) -> list[str]:
         """Explain why a recovery at this time could reuse the numbers of another recovery, if the state shows it."""

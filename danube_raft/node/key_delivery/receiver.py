@@ -12,7 +12,6 @@ import secrets
 import selectors
 import socket
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
@@ -132,7 +131,6 @@ class _KeyReceiver:
         self._config = config
         self._saved_keys = saved_keys
         self._first_start = first_start
-        self._last_failure_time = 0.0
         self._lock = threading.Lock()
         self._is_closed = threading.Event()
         self._failure_log = new_limited_log()
@@ -187,7 +185,6 @@ class _KeyReceiver:
         except (OSError, HttpReceived):
             pass
         except ChannelFailed as error:
-            self._last_failure_time = time.monotonic()
             if not self._is_closed.is_set():
                 failure = f"a TLS connection from {source_ip} to the Raft port failed: {error}"
                 self._failure_log.log_once(logging.WARNING, failure, monotonic_ms())
@@ -222,23 +219,19 @@ class _KeyReceiver:
 
     def run_attempts(self) -> None:
         if self.agreement.greeting.backup_id:
-            self.wait_reason = "waiting for the cluster key: a seed node may have been restored from the same backup"
+            greeting = self.agreement.greeting
             fetch_greeting = partial(self._exchange, request=None)
-            await_sibling_key(
-                self.agreement.greeting,
-                fetch_greeting,
-                lambda: self._last_failure_time,
-                self._first_start,
-                self._is_closed,
-            )
+            await_sibling_key(greeting, fetch_greeting, self._record_wait, self._first_start, self._is_closed)
         if self._saved_keys:
             with self._lock:
                 self.agreement.keys = self.agreement.keys or self._saved_keys
             return
         while not self._is_closed.is_set():
-            reason = self._attempt_generation()
-            self.wait_reason = f"waiting for the cluster key: {reason}" if reason else ""
+            self._record_wait(self._attempt_generation())
             self._is_closed.wait(ATTEMPT_INTERVAL_S)
+
+    def _record_wait(self, cause: str) -> None:
+        self.wait_reason = f"waiting for the cluster key: {cause}" if cause else ""
 
     def _attempt_generation(self) -> str:
         attempt = self.agreement.attempt_generation()

@@ -36,7 +36,7 @@ ATTEMPTS_BEFORE_OTHER_KEY_WARNING = 20
 """A seed that has just received the key needs a few seconds until it replies to a query."""
 _OTHER_KEY_CAUSE = (
     "that seed node runs with another cluster key, and seems to serve another restore of the same cluster. If so, "
-    "stop one of them, because neither can stop the other. Otherwise, remove that address from seed_nodes"
+    "stop one of them, because both accept writes. Otherwise, remove that address from seed_nodes"
 )
 
 

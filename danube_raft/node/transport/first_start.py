@@ -7,6 +7,7 @@ responds with `STARTING_SIGNATURE`.
 - A seed that refuses a connection therefore has not started. When it does, it finds this node's port open.
 - A seed that has sent nothing within `SILENCE_S` is unreachable or frozen.
 - A seed that responds with another origin tag (`origin_tag.py`), or in another protocol, is no sibling.
+- A seed that has shown this node's own tag stays *related* if it stops responding, because it may have served.
 - A connection that is closed without a response proves nothing, because a proxy does that while its node starts.
 """
 
@@ -187,7 +188,7 @@ class _Probe:
         refusal_count = 0
         while not self._is_finished.is_set():
             refusal_count = refusal_count + 1 if self._is_refused() else 0
-            if refusal_count > 1:
+            if refusal_count > 1 and self._state is not SeedPort.RELATED:
                 self._state = SeedPort.DOWN
             self._is_finished.wait(REFUSAL_INTERVAL_S if refusal_count == 1 else PROBE_INTERVAL_S)
 
@@ -216,9 +217,14 @@ class _Probe:
             self._starting_until = min(self._starting_until, now + STARTING_GRACE_S)
 
         is_other_protocol = signature[:1] not in (b"", STARTING_SIGNATURE[:1])
-        has_other_origin = parse_origin_tag(signature) not in (self._origin_tag, UNKNOWN_ORIGIN)
+        origin_tag = parse_origin_tag(signature)
         self._has_responded = True
-        self._state = SeedPort.UNRELATED if is_other_protocol or has_other_origin else SeedPort.UNKNOWN
+        if is_other_protocol or origin_tag not in (self._origin_tag, UNKNOWN_ORIGIN):
+            self._state = SeedPort.UNRELATED
+        elif origin_tag == self._origin_tag:
+            self._state = SeedPort.RELATED
+        elif self._state is not SeedPort.RELATED:
+            self._state = SeedPort.UNKNOWN
 
 
 def _fetch_signature(connection: socket.socket) -> bytes:

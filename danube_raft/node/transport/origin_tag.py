@@ -4,7 +4,7 @@ Invariant: a member of a sibling has this node's own tag or `UNKNOWN_ORIGIN` (`n
 while it ran release 0.10.0 or older, which knows no siblings.
 
 libzmq starts each connection with a signature, whose padding is the length of the socket's routing ID plus 1 (RFC 23,
-"Backwards Interoperability"). The tag is that length. It is not authenticated, so it only ends a wait or causes a
+"Backwards Interoperability"). The tag is that length. It is not authenticated, so it only decides about a wait or a
 warning, and grants nothing. One in 254 unrelated restores has the same tag by chance.
 """
 

@@ -97,7 +97,7 @@ def test_drawn_recoveries_leave_one_cluster(plan, seed, has_correct_clocks):
         source_id, responder_id, is_trial = rng.randrange(1, new_id), rng.randrange(new_id), rng.random() < 0.2
         reply = responder_id and node_info(responder_id, clusters[responder_id], leader_id=0)
         now = new_id * 100 if has_correct_clocks else rng.randrange(-2, 12)
-        ids, ms, _ = plan("s1:1" if is_trial else "h1:1", reply=reply, state=(source_id, clusters[source_id]), now=now)
+        ids, ms, *_ = plan("s1:1" if is_trial else "h1:1", reply=reply, state=(source_id, clusters[source_id]), now=now)
         clusters[new_id] = Configuration(MEMBERS, replaced_cluster_ids=ids, recovery_ms=ms)
         families[new_id] = new_id if is_trial else families[source_id]
         for known_id in {source_id, responder_id} - {0}:

@@ -100,14 +100,29 @@ def test_starting_seed_may_fall_silent(configs, open_start, monkeypatch):
 
 
 @pytest.mark.parametrize("unrelated_tag", [NOT_RESTORED, ORIGIN_TAG + 1])
-@pytest.mark.parametrize("related_tag", [UNKNOWN_ORIGIN, ORIGIN_TAG])
-def test_only_another_origin_tag_is_unrelated(configs, open_start, unrelated_tag, related_tag):
+def test_origin_tag_shows_whether_a_seed_is_related(configs, open_start, unrelated_tag):
+    unrelated, unknown = (unrelated_tag, SeedPort.UNRELATED), (UNKNOWN_ORIGIN, SeedPort.UNKNOWN)
     own, other = configs
     with open_raft_listener(other.raft_address) as listener:
         start = open_start(own)
-        for tag, state in ((unrelated_tag, SeedPort.UNRELATED), (related_tag, SeedPort.UNKNOWN)):
+        for tag, state in (unrelated, unknown, (ORIGIN_TAG, SeedPort.RELATED), unrelated):
             with bootstrap_endpoints(other, listeners=[listener], origin_tag=tag):
                 await_state(start, other, state)
+
+
+def test_related_seed_stays_related_while_it_restarts(configs, open_start, monkeypatch):
+    own, other = configs
+    with open_raft_listener(other.raft_address) as listener:
+        start = open_start(own)
+        with bootstrap_endpoints(other, listeners=[listener], origin_tag=ORIGIN_TAG):
+            await_state(start, other, SeedPort.RELATED)
+
+    refusals = []
+    probe = start._probes[other.raft_address]
+    attempt = probe._is_refused
+    monkeypatch.setattr(probe, "_is_refused", lambda: refusals.append(attempt()) or refusals[-1])
+    until(lambda: sum(refusals) > 2, "three refusals")
+    assert start.read_seed_port(other.raft_address) is SeedPort.RELATED
 
 
 def test_server_of_another_protocol_is_unrelated(configs, open_start):

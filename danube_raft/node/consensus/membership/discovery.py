@@ -17,7 +17,8 @@
   node never guesses which of two clusters is correct: it reports the conflict and is not ready while it lasts.
   It stays ready if this cluster has removed the seed, or has replaced the seed's cluster (`replacement_check.py`).
   Once the history may have dropped that removal, a conflict requires a shared address or origin.
-- A restored cluster admits the seeds that were restored from the same backup, without an admin (`siblings.py`).
+- A restored cluster admits the seeds that were restored from the same backup, without an admin. It rejects requests
+  during a conflict with a cluster that is at least as large (`siblings.py`).
 - With peer certificates, a node that does not respond may lack the cluster key, so the supervisor learns its address.
 """
 
@@ -38,7 +39,7 @@ from danube_raft.config.peer_urls import (
 from danube_raft.errors import ConfigInvalid, RaftStateLost, RemovedFromCluster
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.boot import reply_to_prepare_init
-from danube_raft.node.condition import OTHER_CLUSTER, REPLACED_CLUSTER
+from danube_raft.node.condition import BLOCKED_BY_OTHER_CLUSTER, OTHER_CLUSTER, REPLACED_CLUSTER
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.membership import etcd_members
 from danube_raft.node.consensus.membership.address_claims import OwnAddressClaim
@@ -50,7 +51,7 @@ from danube_raft.node.consensus.peers.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.peers.peer_boots import PeerBoots
 from danube_raft.node.consensus.peers.replacement_check import REPLACEMENT_QUERY_NONCE, ReplacementCheck
 from danube_raft.node.handler import PEERS, SUPERVISOR, FromPeer, NotRaftPort
-from danube_raft.node.siblings import list_awaited_seeds, may_have_removed
+from danube_raft.node.siblings import is_mutual_seed, list_awaited_seeds, may_have_removed
 from danube_raft.raft.core import Core
 from danube_raft.wire import features, peer
 from danube_raft.wire.entry import (
@@ -88,6 +89,8 @@ class _ForeignSeed(NamedTuple):
     cluster_id: int
     is_rival: bool
     """Whether its cluster has a leader, and may have split from this cluster."""
+    blocks_requests: bool
+    """Whether this cluster must not serve beside that rival."""
     expires_at: int
 
 
@@ -165,24 +168,30 @@ class Discovery(Collaborator):
         """The current targets of this class. Other collaborators' queries get their replies here too."""
         self._foreign_seeds: dict[str, _ForeignSeed] = {}
         """By address."""
+        self._is_own_seed = any(is_same_address(seed, self._address) for seed in self._config.seed_nodes)
+        """Becomes true too when this node receives its own reply from a seed."""
         self._seed_reply_expires_at: dict[str, int] = {}
         """By address. A seed that has replied recently has the cluster key."""
 
     def _report_rival_clusters(self, now: int) -> None:
         other_cluster = ""
         replaced_address = ""
+        blocking_address = ""
         for address, seed in list(self._foreign_seeds.items()):
             if now >= seed.expires_at:
                 del self._foreign_seeds[address]
             elif seed.is_rival and seed.cluster_id in self._replacement_check.list_replaced_ids():
                 replaced_address = address
-            elif seed.is_rival and not other_cluster:
-                other_cluster = (
+            elif seed.is_rival:
+                if seed.blocks_requests:
+                    blocking_address = address
+                other_cluster = other_cluster or (
                     f"the seed node {address} belongs to another cluster ({seed.cluster_id}), which has a leader; "
                     f"this node belongs to cluster {self._identity.cluster_id}"
                 )
         self._state.condition.set_fault(OTHER_CLUSTER, other_cluster, is_active=bool(other_cluster))
         self._state.condition.set_fault(REPLACED_CLUSTER, replaced_address, is_active=bool(replaced_address))
+        self._state.condition.set_fault(BLOCKED_BY_OTHER_CLUSTER, blocking_address, is_active=bool(blocking_address))
 
     @property
     def _address(self) -> str:
@@ -384,6 +393,7 @@ class Discovery(Collaborator):
             self._seed_reply_expires_at[address] = now + 2 * QUERY_INTERVAL_MS
         is_own_reply = (info.node_id, header.boot_nonce) == (self._identity.node_id, self._state.boot_nonce)
         if is_own_reply:
+            self._is_own_seed |= address in self._config.seed_nodes
             new_address = self._updated_address(core)
             if new_address and address in self._nodes.routes.list_addresses(new_address):
                 self._move_to(core, new_address, now)
@@ -410,10 +420,22 @@ class Discovery(Collaborator):
             )
         elif info.initialised and address in self._queried_addresses and not self._is_alternative_address(address):
             is_rival = info.leader_id != 0 and self._may_be_split(core, address, info)
+            blocks_requests = is_rival and self._must_not_serve_beside(address, info)
             previous = self._foreign_seeds.get(address)
-            self._foreign_seeds[address] = _ForeignSeed(info.cluster_id, is_rival, now + MAX_SEED_REPLY_AGE_MS)
+            expires_at = now + MAX_SEED_REPLY_AGE_MS
+            self._foreign_seeds[address] = _ForeignSeed(info.cluster_id, is_rival, blocks_requests, expires_at)
             if previous is None or (previous.cluster_id, previous.is_rival) != (info.cluster_id, is_rival):
                 log.warning("the seed node %s belongs to another cluster (%d)", address, info.cluster_id)
+
+    def _must_not_serve_beside(self, address: str, info: peer.NodeInfo) -> bool:
+        """Whether this cluster is restored, and the other is meant to be the same cluster and is at least as large."""
+        configuration = self._nodes.configuration
+        seeds = self._config.seed_nodes
+        return (
+            bool(configuration.backup_id and info.configuration)
+            and is_mutual_seed(seeds, self._address, address, info, is_own_seed=self._is_own_seed)
+            and len(unpack_configuration(info.configuration).members) >= len(configuration.members)
+        )
 
     def _is_joining_sibling(self, address: str, info: peer.NodeInfo) -> bool:
         """Whether the node at `address`, which has this cluster's ID, is a seed that has given up its own restore."""
