@@ -34,28 +34,7 @@ TEST_REWRITES = {
     r"_next_attempt\(self, now\)": "_next_attempt(*arguments)",  # a wrapper of a method of `Call`
 }
 """Patterns and replacements for the release's tests, which forbid new public names, and may use internal modules."""
-EXCEPTIONS = {
-    ("0.10.0", "python"): dict.fromkeys(
-        (
-            f"tests/client/test_unopened_handles.py::{name}"
-            for client in ("MetadataStore", "AsyncMetadataStore")
-            for name in (
-                f"test_never_opened_handle_gives_no_wrong_result[{client}-Mirror]",
-                f"test_opening_or_failed_handle_gives_no_wrong_result[{client}-Mirror]",
-                f"test_mirror_whose_first_call_failed_starts_anew[{client}]",
-            )
-        ),
-        "it requires errors from a mirror that is not open, which break the programs of 0.9.0",
-    )
-    | {
-        "tests/client/test_leases_and_locks.py::test_unacquired_lock_raises_from_fence_and_check_methods": (
-            "it forbids the warning for a truth test of a fence, without which `fence and condition` is unsafe"
-        ),
-        "tests/client/test_values.py::test_non_json_value_is_rejected_with_remedy[dict1]": (
-            "it forbids the addition of dicts whose keys have mixed types"
-        ),
-    },
-}
+EXCEPTIONS = {}
 """By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,
 or the path of a Python file."""
 

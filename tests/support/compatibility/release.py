@@ -44,6 +44,7 @@ RELEASES = {
     "0.8.0": ReleaseSource("2795b2936b1f0fd2c21272264149cf14a01e01dc", 8),
     "0.9.0": ReleaseSource("9eede425957f0cba0814c29fb504c101a8b4b566", 8),
     "0.10.0": ReleaseSource("e554ff4d59a43930b58359c64fa62eb75f1be177", 8),
+    "0.11.0": ReleaseSource("a2416f1d00345fd78c38c36a0ea745b2116fa29b", 9),
 }
 """Oldest first."""
 OLDEST_AND_NEWEST = [
