@@ -59,6 +59,12 @@ def list_member_addresses(configuration: Configuration) -> set[str]:
     return {normalize_address(address) for address in addresses if is_address(address)}
 
 
+def is_removed_host(configuration: Configuration, address: str) -> bool:
+    """Whether the last change at this Raft address is a removal. A restore keeps the removals of its backup."""
+    actions = [change.action for change in configuration.history if is_same_address(change.raft_addr, address)]
+    return actions[-1:] == ["removed"]
+
+
 def may_have_removed(configuration: Configuration, address: str) -> bool:
     """Whether no member has this Raft address, although one may have had it."""
     if _has_member_at(configuration, address):
@@ -69,7 +75,9 @@ def may_have_removed(configuration: Configuration, address: str) -> bool:
 
 def list_awaited_seeds(configuration: Configuration, seeds: Iterable[str]) -> list[str]:
     """Return the seeds at which a sibling of this cluster may start, apart from the members' addresses."""
-    if not configuration.backup_id:
+    if not configuration.backup_id or all(
+        is_removed_host(configuration, each.raft_addr) for each in configuration.members
+    ):
         return []
     return [
         seed for seed in seeds if not (_has_member_at(configuration, seed) or may_have_removed(configuration, seed))

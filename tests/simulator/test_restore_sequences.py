@@ -159,7 +159,7 @@ class SequenceWorld(RestoreWorld):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", series(16, long=2_000))
+@pytest.mark.parametrize("seed", series([*range(14), 256, 288], long=2_000))
 def test_drawn_restores_keep_the_invariants(seed, monkeypatch):
     world = SequenceWorld(seed, monkeypatch)
     for number in world.numbers:

@@ -20,14 +20,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
-from danube_raft.config import Config, is_same_address
+from danube_raft.config import Config
 from danube_raft.config.peer_urls import MemberUrls
 from danube_raft.node.boot import Identity, build_join_record, reply_to_prepare_init
 from danube_raft.node.bootstrap.seeds import Seed, Seeds
 from danube_raft.node.handler import PEERS, FromPeer, Handler, SeedPort, SendFailed, ToPeer
-from danube_raft.node.siblings import SERVE_ANYWAY_HINT, is_mutual_seed, is_replaced, may_have_removed
+from danube_raft.node.siblings import SERVE_ANYWAY_HINT, is_mutual_seed, is_removed_host, is_replaced, may_have_removed
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import peer
 from danube_raft.wire.entry import VOTER, Configuration, Member, unpack_configuration
@@ -59,6 +60,7 @@ class RestoredBootstrap(Handler):
         identity = data_dir.read_identity()
         self._configuration = data_dir.read_undecided_restore()
         self._backup_id = self._configuration.backup_id
+        self._was_removed = partial(is_removed_host, self._configuration)
         assert identity is not None, "a restored node has an identity"
         assert self._backup_id, "a node that has served never queries its seeds for another cluster"
         super().__init__()
@@ -192,10 +194,6 @@ class RestoredBootstrap(Handler):
             and is_mutual_seed(self._seeds.addresses, address, seed.address, info, is_own_seed=self._seeds.has_own_node)
             and not is_replaced(*rival, self._identity.cluster_id, self._configuration)
         )
-
-    def _was_removed(self, address: str) -> bool:
-        """Whether the backup records this host as removed. Such records are all the history of an undecided node."""
-        return any(is_same_address(removal.raft_addr, address) for removal in self._configuration.history)
 
     def _describe_obstacle(self, rival: peer.NodeInfo) -> str:
         """Return why this node cannot share a cluster with the rival; empty if it can, or if that is still unknown."""
