@@ -185,6 +185,6 @@ def _build_compare_and_swap_txn(scope: RestoreScope, change: KeyRestore) -> Txn:
     if target is None:
         return when(guard).then(key.delete())
     if change.keeps_lease and scope.status.get("feature_level", features.BASE) >= features.ETCD_TRANSACTIONS:
-        # The lease of a TTL cannot be named in a put. Feature level 1 lacks `keep_lease`.
+        # Below feature level 10, a put cannot name the lease of a TTL. Level 1 lacks `keep_lease`.
         return when(guard).then(key.put(target.value, keep_lease=True))
     return when(guard).then(key.put(target.value, lease=target.lease))

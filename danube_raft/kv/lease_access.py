@@ -6,6 +6,8 @@ permission on all of them, and listing them requires read permission.
 A user who authenticates with an access key may in addition use only the leases that it granted, and read the private
 lease of a key whose TTL it was the last to set. Other leases appear not to exist.
 
+A put that names the private lease of its own key attaches nothing, so it needs only the permission for that key.
+
 Below feature level 4, the keys of a user's own lease are not checked if the user has an access key or write paths,
 because replicas of older releases apply that rule. The receiving node checks them instead (`check_request`).
 """
@@ -23,6 +25,7 @@ from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.kv.results import LEASE_DENIED_MESSAGE, LEASE_KEYS_DENIED
 from danube_raft.kv.users import UserCredential, Users
 from danube_raft.wire import features
+from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.commands import SESSION_PUBLIC_KEY, SessionId
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.lease_operations import LeaseKeepAliveOp, LeaseRevokeOp, LeaseTimeToLiveOp
@@ -32,12 +35,13 @@ from danube_raft.wire.permissions import READ, WRITE
 class LeaseAccess:
     """A view of the leases, restricted to what the sender of one command may use."""
 
-    __slots__ = ("_credential", "_leases", "_report_progress", "_should_check_keys_of_own_leases")
+    __slots__ = ("_can_puts_keep_ttl", "_credential", "_leases", "_report_progress", "_should_check_keys_of_own_leases")
 
     def __init__(
         self, leases: Leases, users: Users, session: SessionId, feature_level: int, report_progress: Callable[[], None]
     ) -> None:
         self._should_check_keys_of_own_leases = feature_level >= features.LEASE_KEY_PERMISSIONS
+        self._can_puts_keep_ttl = feature_level >= features.PUTS_KEEP_TTL
         self._report_progress = report_progress
         self._leases = leases
 
@@ -82,8 +86,15 @@ class LeaseAccess:
             raise LeaseNotFound(details=lease_id)
         return lease
 
+    def check_can_put(self, key: AnyKey, lease_id: int) -> None:
+        """Raise an error unless the sender may put this key with this lease. Call this before each such put."""
+        lease = self._leases.get(lease_id)
+        keeps_ttl = self._can_puts_keep_ttl and lease is not None and lease.private and key in lease.keys
+        if not keeps_ttl:
+            self.check_can_attach_keys(lease_id)
+
     def check_can_attach_keys(self, lease_id: int) -> None:
-        """Raise an error unless the sender may attach keys to this lease. Call this before each such put."""
+        """Raise an error unless the sender may attach keys to this lease."""
         lease = self.get(lease_id)
         if lease.private:
             raise LeaseNotFound(details=lease_id)

@@ -9,8 +9,8 @@ A client grants a lease and attaches any number of keys to it. They are deleted 
 revoked. A lease belongs to the user who granted it.
 
 A *private* lease is created by a write with a TTL and belongs to that one key. It is removed when the key is deleted or
-written without a TTL. No other key can be attached to it. Its owner is the user who last set the TTL, and may only read
-it.
+written with neither a TTL nor this lease. No other key can be attached to it. Its owner is the user who last set the
+TTL, and may only read it.
 
 The leases and the next ID are replicated. Each node derives a heap of deadlines from them:
 

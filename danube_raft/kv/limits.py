@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from danube_raft.errors import NewerFormat
 
-FEATURE_LEVEL = 9
+FEATURE_LEVEL = 10
 """The highest feature level that this release can apply.
 
 The cluster's current level is `Machine.feature_level`, and apply must depend only on that. `wire/features.py` lists

@@ -270,7 +270,7 @@ class Machine(ReplicatedState):
         self._check_not_reserved(key)
         self._check_space()
         if lease:
-            self._lease_access().check_can_attach_keys(lease)
+            self._lease_access().check_can_put(key, lease)
 
         # For the most frequent command, `_write_record` is inlined and the result's constructor is bypassed.
         old_record = history.records.get(key)
@@ -380,8 +380,8 @@ class Machine(ReplicatedState):
         if txn_steps_consume_quota(steps):
             self._check_space()
         results = txn_draft.execute_steps(steps)
-        for lease in txn_draft.leases:
-            self._lease_access().check_can_attach_keys(lease)
+        for key, lease in txn_draft.leased_puts:
+            self._lease_access().check_can_put(key, lease)
 
         # No rejection is possible from here on.
         revision = self.history.revision + 1

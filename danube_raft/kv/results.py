@@ -195,7 +195,7 @@ def error_message(code: int, details: Any) -> str:
         case errors.LeaseExists.code, lease:
             return f"lease {lease} already exists"
         case errors.LeaseNotFound.code, lease:
-            return f"lease {lease} has expired, was revoked, or was never granted to this user"
+            return f"lease {lease} has expired, was revoked, was never granted to this user, or is the TTL of one key"
         case errors.Overloaded.code, None:
             return (
                 f"the session limit is reached because {limits.MAX_SESSIONS} clients have written in the last five "

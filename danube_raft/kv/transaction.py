@@ -203,8 +203,8 @@ class TxnDraft:
     ) -> None:
         self.changes: dict[AnyKey | Span, Record | None] = {}
         """Changes in step order. A key maps to its new record, or to None if deleted. A deleted span maps to None."""
-        self.leases: list[int] = []
-        """The leases that the steps attach keys to."""
+        self.leased_puts: list[tuple[AnyKey, int]] = []
+        """The key and the lease of each put that names a lease."""
         self._deleted_spans: Any = ()
         """The deleted spans, sorted and disjoint. Their keys are enumerated only at the end, so that a rejected
         transaction costs no more than its read limit, however many keys it would delete."""
@@ -303,7 +303,7 @@ class TxnDraft:
         lease = step.lease
         self._check_not_reserved(key)
         if lease and not step.keep_lease:
-            self.leases.append(lease)
+            self.leased_puts.append((key, lease))
 
         if step.keep_value or step.keep_lease:
             current_record = self._records.get(key)

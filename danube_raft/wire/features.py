@@ -93,3 +93,7 @@ SESSION_RESERVE: Final = 9
 """A full session table has a reserve for the users who hold few sessions (`kv/sessions.py`)."""
 PRIVATE_LEASE_OWNERS: Final = 9
 """The lease of a key with a TTL records the user who set the TTL, and that user may read it (`kv/lease_access.py`)."""
+
+# Release 0.12.0.
+PUTS_KEEP_TTL: Final = 10
+"""A put may name the private lease of its own key, and then keeps the key's TTL (`kv/lease_access.py`)."""

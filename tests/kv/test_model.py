@@ -209,9 +209,9 @@ class Model:
         """All keys under a lease."""
         return [key for key, record in self.live.items() if record[4] == lease]
 
-    def attachable_lease(self, lease):
-        """Return the lease, provided that keys may be attached to it."""
-        if lease not in self.leases or self.leases[lease][2]:
+    def attachable_lease(self, lease, current_lease=0):
+        """Return the lease, provided that a key whose lease is `current_lease` may be written with it."""
+        if lease not in self.leases or (self.leases[lease][2] and lease != current_lease):
             raise LeaseNotFound(details=lease)
         return self.leases[lease]
 
@@ -233,7 +233,7 @@ class Model:
 
     def put(self, key, value, _prev, lease):
         if lease:
-            self.attachable_lease(lease)
+            self.attachable_lease(lease, self.live[key][4] if key in self.live else 0)
         return (*self.write(key, value, lease), None)
 
     def put_with_ttl(self, key, value, ttl):
@@ -275,8 +275,8 @@ class Model:
         self.before = {key: list(record) for key, record in self.live.items()}
         self.attached_leases = []
         result = self.branch(compare, then, else_steps)
-        for lease in self.attached_leases:
-            self.attachable_lease(lease)
+        for key, lease in self.attached_leases:
+            self.attachable_lease(lease, self.before[key][4] if key in self.before else 0)
         return result
 
     def branch(self, compare, then, else_steps):
@@ -296,7 +296,7 @@ class Model:
         if keep_lease:
             lease = self.live[key][4]
         elif lease:
-            self.attached_leases.append(lease)
+            self.attached_leases.append((key, lease))
         return (*self.write(key, value, lease), None)
 
     def satisfies(self, field, *operands):
@@ -398,6 +398,12 @@ class MachineVersusModel(RuleBasedStateMachine):
         self.model.now = self.driver.now
         for ttl in (200, 1_000):
             assert (0, self.driver.execute("lease_grant", ttl)) == self.model.run("lease_grant", ttl)
+
+    @rule(key=KEYS, other_key=KEYS, ttl=TTLS, is_txn=st.booleans())
+    def put_with_lease_of_ttl(self, key, other_key, ttl, is_txn):
+        self.batch([("put_with_ttl", key, b"1", ttl)], session=False)
+        puts = [("put", each, b"2", False, self.model.live[key][4]) for each in (key, other_key)]
+        self.batch([("txn", (), (put,), ()) for put in puts] if is_txn else puts, session=False)
 
     @rule(commands=st.lists(COMMANDS, min_size=1, max_size=5), session=st.booleans())
     def batch(self, commands, session):

@@ -366,6 +366,27 @@ def test_lease_of_a_key_with_a_ttl_has_no_owner_below_its_level():
     assert list_ttl_readers(store) == [KEY]
 
 
+@pytest.mark.parametrize("level", [features.PUTS_KEEP_TTL - 1, features.PUTS_KEEP_TTL])
+@pytest.mark.parametrize("is_txn", [False, True])
+@pytest.mark.parametrize("writer", [KEY, OTHER_KEY])
+def test_put_with_the_lease_of_its_own_ttl_keeps_the_ttl(level, is_txn, writer):
+    store = store_with_two_writers(level)
+    store.result_for(KEY, "put_with_ttl", "/w/a", b"old", 900)
+    deadline_ms = store.machine.leases.get(1).deadline_ms
+    store.now += 100
+
+    def put(key):
+        step = ("put", key, b"new", False, 1)
+        return store.result_for(writer, *(("txn", (), (step,), ()) if is_txn else step))[0]
+
+    keeps_ttl = level >= features.PUTS_KEEP_TTL
+    assert put("/w/a") == (0 if keeps_ttl else code(LeaseNotFound))
+    assert put("/w/b") == code(LeaseNotFound)
+    assert store.machine.history.records["/w/a"][1] == (b"new" if keeps_ttl else b"old")
+    lease = store.machine.leases.get(1)
+    assert (lease.deadline_ms, lease.keys, lease.owner) == (deadline_ms, ("/w/a",), "u")
+
+
 def test_internal_user_identifier_cannot_be_added_as_access_key():
     """Otherwise two users would share an entry of `by_key`, and removing the second would stop every replica."""
     driver = Driver()
