@@ -122,6 +122,16 @@ def check_reads_as_empty(mirror):
     assert (dict(mirror), mirror.children(), mirror.get("/m/a"), mirror.state) == ({}, [], None, State.LOST)
 
 
+async def check_open_has_failed(mirror, store):
+    await check_unopened(mirror, "Mirror")
+    for apply_operator in len, lambda mirror: mirror == {}:
+        with pytest.raises(errors.Rejected, match="failed to open with"):
+            apply_operator(mirror)
+    assert not mirror
+    assert [None, store.mirror("/m/"), mirror].index(mirror) == 2
+    assert logging.LogRecord("", logging.INFO, "", 0, "%s", (mirror,), None).getMessage() == repr(mirror)
+
+
 @pytest.fixture(params=[MetadataStore, AsyncMetadataStore])
 def open_client(request):
     @asynccontextmanager
@@ -184,7 +194,7 @@ async def test_opening_or_failed_handle_gives_no_wrong_result(open_client, node,
         with pytest.raises(errors.NoConnection):
             await opening
         if kind == "Mirror":
-            check_reads_as_empty(handle)
+            await check_open_has_failed(handle, store)
             await close(handle)
             assert not handle, "`if mirror: mirror.close()` must not replace the error of `open`"
         else:
@@ -266,10 +276,37 @@ async def test_mirror_whose_first_call_failed_starts_anew(open_client, danube_no
         mirror = store.mirror("/m/", on_change=on_change)
         with pytest.raises(errors.InvalidArgument):
             await call(mirror.open)
-        assert (list(mirror), mirror.state) == (["/m/a"], State.LOST)
+        await check_open_has_failed(mirror, store)
         await call(mirror.open)
         assert (len(mirror), keys_by_call) == (1, 2 * [["/m/a"]])
         await close(mirror)
+
+
+async def test_mirror_whose_open_was_cancelled_raises_until_it_has_loaded(danube_node):
+    is_called = asyncio.Event()
+
+    async def hang_once(_events):
+        if not is_called.is_set():
+            is_called.set()
+            await asyncio.Future()
+
+    async with asyncio.timeout(LIMIT_S), AsyncMetadataStore(danube_node.endpoint) as store:
+        await store.put("/m/a", "old")
+        mirror = store.mirror("/m/", on_change=hang_once)
+        opening = asyncio.create_task(mirror.open())
+        await is_called.wait()
+        opening.cancel()
+        await asyncio.wait([opening])
+        await store.put("/m/a", "new")
+        await check_open_has_failed(mirror, store)
+
+        opening = asyncio.create_task(mirror.open())
+        await asyncio.sleep(0)
+        with raises_how_to_open():
+            mirror.get("/m/a")
+        await opening
+        assert mirror["/m/a"].value == "new"
+        await mirror.aclose()
 
 
 async def test_wait_may_start_before_mirror_opens(danube_node):

@@ -295,7 +295,7 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
     Reads are served from memory, without a request. The mirror applies each revision atomically and never goes back in
     time. While it cannot follow the cluster, it is `SUSPENDED` and serves its last revision. If it fails permanently,
     for example because it exceeds `max_bytes` or loses read permission, it is `LOST` and every read raises the error.
-    Until `open` is called, a read of keys raises `Rejected`.
+    A read of keys raises `Rejected` until `open` is called, and after `open` has failed.
     """
 
     if not TYPE_CHECKING:
@@ -337,19 +337,19 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
                 await self._wait_for_revision(revision, timeout_ms)
             except Timeout as error:
                 # This is not checked before the wait, because another task may be about to open the mirror.
-                if self._contents.needs_open:
+                if self._contents.needs_open or self._contents.open_failure:
                     raise Timeout(f"{error.message}, because {self._contents.describe_not_open()}") from None
                 raise
 
     async def _open_first_watch(self) -> AsyncWatch:
         if self._on_change is not None:
             get_mirror_open_times()[self._on_change] = now_ms()
-        self._contents.start_opening()
+        self._contents.needs_open = False
         # A mirror is unusable without its first listing, so `open` raises the error.
         try:
             return await self._open_watch()
-        except BaseException:
-            self._contents.has_open_failed = self._watch_task is None
+        except BaseException as error:
+            self._contents.fail_open(error)
             raise
 
     async def _open_watch(self) -> AsyncWatch:
@@ -359,6 +359,8 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
             exit_stack.push_async_exit(watch)
             changes = await contents.replace(records, revision)
             is_opening = self._watch_task is None and not self._is_stopped
+            if is_opening:
+                contents.open_failure = ""
             if is_opening and self._on_change is not None:
                 self._set_watch(watch)
                 # If the first call fails, `open` raises its error. Later errors are only logged.

@@ -15,7 +15,8 @@ them:
   other work in that loop.
 
 When a mirror fails or is closed, it drops its contents and every read raises the cause, because stale records would be
-mistaken for current ones. This also applies in a forked process, where no task updates the contents.
+mistaken for current ones. This also applies in a forked process, where no task updates the contents, and after a
+failed `open`, until another `open` has loaded the keys.
 
 A read of keys also raises if the application has never called `open`, because the prefix would seem to be empty
 forever. The length, the truth value and comparisons do not, because libraries such as `logging` use them on any
@@ -77,8 +78,8 @@ class MirrorContents:
 
         self.needs_open = needs_open
         """Whether the application has yet to call `open`."""
-        self.has_open_failed = False
-        """Whether the latest call of `open` has failed."""
+        self.open_failure = ""
+        """Describes the error of a failed `open`, until another `open` has loaded the keys."""
         self.error: DanubeRaftError | None = None
         """The error that stopped the mirror."""
         _LIVE_CONTENTS_REFS.add(ref(self, _LIVE_CONTENTS_REFS.discard))
@@ -164,10 +165,9 @@ class MirrorContents:
             self.records.pop(key, None)
             self.keys.discard(key)
 
-    def start_opening(self) -> None:
-        """Drop any listing of a failed `open`, so that the first call of `on_change` receives all keys."""
-        self.needs_open = False
-        self.has_open_failed = False
+    def fail_open(self, error: BaseException) -> None:
+        """Drop the listing of a failed `open`. After another `open`, the first call of `on_change` gets all keys."""
+        self.open_failure = repr(error)
         # A reader may still be using the old containers.
         self.records = {}
         self.keys = SortedList()
@@ -197,13 +197,15 @@ class MirrorContents:
             raise type(self.error)(self.error.message, self.error.details) from self.error.__cause__
 
     def raise_if_unreadable(self) -> None:
-        """Raise the error that stopped the mirror, or Rejected if `open` was never called."""
+        """Raise the error that stopped the mirror, or Rejected if `open` has failed or was never called."""
         self.raise_if_failed()
-        if self.needs_open:
+        if self.needs_open or self.open_failure:
             raise Rejected(self.describe_not_open())
 
     def describe_not_open(self) -> str:
-        """Return the error message for a mirror that has not been opened."""
+        """Return the error message for a mirror that is not open."""
+        if self.open_failure:
+            return f"the mirror of {self.prefix!r} failed to open with {self.open_failure}: {HOW_TO_OPEN}"
         return f"the mirror of {self.prefix!r} is not open: {HOW_TO_OPEN}"
 
 
@@ -281,17 +283,18 @@ class MirrorMapping(Mapping[str, Record]):  # noqa: PLW1641 -- a mapping is not 
 
     def __len__(self) -> int:
         count = self._contents.lock.run(lambda: self._contents.count)
-        self._contents.raise_if_failed()
+        if self._contents.error is not None or self._contents.open_failure:
+            self._contents.raise_if_unreadable()
         return count
 
     def __bool__(self) -> bool:
-        # An error from a cleanup such as `if mirror: mirror.close()` would replace the error of `open`.
-        if self._contents.has_open_failed and self._contents.error is not None:
-            return False
-        return len(self) > 0
+        # The handler of a failed `open` may log the mirror, or run `if mirror: mirror.close()`.
+        return not self._contents.open_failure and len(self) > 0
 
     def __eq__(self, other: object) -> bool:
-        # A search in a list of mirrors compares them, and must not read the keys of an unopened mirror.
+        # A search in a list of mirrors compares them, and must not read the keys of a mirror that is not open.
+        if isinstance(other, MirrorMapping) and (self._contents.open_failure or other._contents.open_failure):
+            return self is other
         if isinstance(other, Mapping) and 0 in (len(self), len(other)):
             return len(self) == len(other)
         return super().__eq__(other)

@@ -36,7 +36,7 @@ class Mirror(ManagedResource, MirrorMapping):
     Reads are served from memory, without a request. The mirror applies each revision atomically and never goes back in
     time. While it cannot follow the cluster, it is `SUSPENDED` and serves its last revision. If it fails permanently,
     for example because it exceeds `max_bytes` or loses read permission, it is `LOST` and every read raises the error.
-    Until `open` is called, a read of keys raises `Rejected`. A mirror is thread-safe.
+    A read of keys raises `Rejected` until `open` is called, and after `open` has failed. A mirror is thread-safe.
     """
 
     _async_resource: AsyncMirror
