@@ -50,6 +50,15 @@ def parse_json(text: str | bytes, parse_float: Callable[[str], Any] = parse_floa
     return _decoder(parse_float).decode(text)
 
 
+def is_json(raw: bytes) -> bool:
+    """Whether a stored value is valid JSON."""
+    try:
+        parse_json(raw)
+    except (ValueError, RecursionError):
+        return False
+    return True
+
+
 def dump_json(value: Any, *, sort_keys: bool = False, ensure_ascii: bool = False) -> str:
     """Serialize a value as JSON without whitespace."""
     encode = json.JSONEncoder(sort_keys=sort_keys, ensure_ascii=ensure_ascii, separators=(",", ":")).encode

@@ -10,6 +10,9 @@ A VALUE that is valid JSON is stored as JSON, with sorted keys and no whitespace
 
 A number outside the range of a double (1e999) is also rejected, because the user meant neither infinity nor a string.
 `-` reads the value from stdin. `--text` stores any VALUE as a string, and `--raw` stores its bytes unchanged.
+
+A value that is not JSON belongs to clients that do not decode it, such as etcd's. They would read the quotes of a JSON
+string as part of the value, so text that gets its quotes here never replaces such a value.
 """
 
 from __future__ import annotations
@@ -22,8 +25,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from danube_raft.errors import PermissionDenied
+
 from ..exit_codes import FAILED, NOT_FOUND
-from ..json_text import NonFiniteNumberError, dump_json, parse_float_literal, parse_json
+from ..json_text import NonFiniteNumberError, dump_json, is_json, parse_float_literal, parse_json
 from ..options import (
     ConsistencyOption,
     KeyArgument,
@@ -59,7 +64,7 @@ from ..output import (
 from ..progress import ProgressBar
 
 if TYPE_CHECKING:
-    from danube_raft.client.record import SwapResult
+    from danube_raft.client.record import Record, SwapResult
     from danube_raft.client.sync.store import MetadataStore
 
 LS_PAGE_KEYS = 1_000
@@ -85,6 +90,10 @@ LeaseOption = Annotated[
 TextOption = Annotated[bool, typer.Option("--text", help="Treat each value as a string, even if it looks like JSON.")]
 
 
+class _QuotedText(bytes):
+    """A JSON string whose quotes the user has not typed."""
+
+
 def encode_value_argument(text: str) -> bytes:
     """Convert a VALUE argument to the bytes to store. Raises typer.BadParameter."""
     text = _read_text_argument(text)
@@ -97,7 +106,7 @@ def encode_value_argument(text: str) -> bytes:
                 "single quotes so that the shell keeps the double quotes; write a string as '\"hello\"', or store "
                 "the bytes with --raw, or the text with `put --text`"
             ) from None
-        return encode_json(text)
+        return _QuotedText(encode_json(text))
     except (ValueError, RecursionError):
         raise typer.BadParameter(
             "VALUE is nested too deeply or contains a number that is too long: to store a string, use `put --text`"
@@ -150,8 +159,27 @@ def _encode_value(argument: str, *, raw: bool, text: bool) -> bytes:
     if raw:
         return read_stdin() if argument == "-" else os.fsencode(argument)
     if text:
-        return encode_json(_read_text_argument(argument, allow_nul=True))
+        return _QuotedText(encode_json(_read_text_argument(argument, allow_nul=True)))
     return encode_value_argument(argument)
+
+
+def _holds_raw_value(record: Record | None) -> bool:
+    return record is not None and not is_json(record.raw or b"")
+
+
+def _reject_quoting_raw_value(store: MetadataStore, key: str | bytes, data: bytes) -> None:
+    if not isinstance(data, _QuotedText):
+        return
+    try:
+        record = store.get(key)
+    except PermissionDenied:
+        # A role may allow writing without reading.
+        return
+    if _holds_raw_value(record):
+        raise typer.BadParameter(
+            f"the value of {format_key(key)} is not JSON, and its readers would get the new value in quotes: use --raw "
+            "to store plain text, or write a JSON string as '\"hello\"' without --text"
+        )
 
 
 def _reject_raw_with_text(raw: bool, text: bool) -> None:
@@ -275,6 +303,8 @@ def put(
 ) -> None:
     """Store a value under a key.
 
+    To replace a value that is not JSON, such as an etcd client's plain text, with other text, use --raw.
+
     \b
       danube-raft put /topics/orders '{"partitions": 3}'
       danube-raft put /brokers/b1 ready --ttl 32s
@@ -285,6 +315,7 @@ def put(
     data = _encode_value(value, raw=raw, text=text)
 
     with settings.store() as store:
+        _reject_quoting_raw_value(store, key, data)
         if ttl_ms is None:
             put_result = store.put(key, data, prev=prev, lease=lease or 0)
         else:
@@ -405,10 +436,14 @@ def cas(
         expected = encoded_values[0]
 
     with settings.store(raw=raw) as store:
+        if revision is not None:
+            _reject_quoting_raw_value(store, key, encoded_values[-1])
         result = store.compare_and_swap(key, expected, encoded_values[-1], ttl_ms=ttl_ms, lease=lease or 0)
 
     _show_cas_result(key, result, settings.format())
     if not result.swapped:
+        if not (raw or omits_expected_value) and _holds_raw_value(result.current):
+            fail(f"the value of {format_key(key)} is not JSON, so no EXPECTED can match it without --raw", FAILED)
         raise typer.Exit(FAILED)
     if values[-1] == "-":
         _warn_if_value_empty(settings, key, encoded_values[-1], raw, result.revision, is_leased=bool(ttl_ms or lease))

@@ -34,7 +34,7 @@ from ..diagnostics.election_log import merge_election_events
 from ..diagnostics.space import node_quota_bytes
 from ..diagnostics.survey import Survey, SurveyedNode, Surveyor
 from ..diagnostics.top import SortColumn, collect_load
-from ..json_text import parse_json
+from ..json_text import is_json
 from ..migrate.dump_format import Dump
 from ..options import parse_duration_ms
 from ..output import format_key
@@ -60,14 +60,6 @@ MAX_LISTED_WAITERS = 10
 MAX_PREVIEW_BYTES = 2_000
 """The length at which a value in a list is truncated."""
 _KEY_EXISTS_MESSAGE = "this key already exists"
-
-
-def _is_json(raw: bytes) -> bool:
-    try:
-        parse_json(raw)
-    except (ValueError, RecursionError):
-        return False
-    return True
 
 
 def _parse_ttl_ms(text: str) -> int:
@@ -397,8 +389,8 @@ class UiApi:
             raise InvalidArgument("only a new key can get a TTL")
 
         old_record = self._store.get(key)
-        requires_json = not fields.get("force") and (old_record is None or _is_json(old_record.raw or b""))
-        if requires_json and not _is_json(raw):
+        requires_json = not fields.get("force") and (old_record is None or is_json(old_record.raw or b""))
+        if requires_json and not is_json(raw):
             return {"is_no_json": True}
 
         if not ttl_ms:

@@ -2,9 +2,12 @@
 
 import io
 import sys
+from unittest.mock import Mock
 
 import pytest
 
+from danube_raft import MetadataStore
+from danube_raft.errors import PermissionDenied
 from danube_raft.wire import client as wire
 
 
@@ -277,3 +280,35 @@ def test_next_id_prints_the_first_of_the_allocated_ids(run_fake):
         "count": 10,
     }
     assert run_fake("next-id", "topics").out == "12\n"
+
+
+@pytest.mark.parametrize("old_value", ["db1.example", "", "\udcff"])
+@pytest.mark.parametrize(
+    "command", [["put"], ["put", "--text"], ["put", "--ttl", "60"], ["cas", "--revision", "2"]], ids=" ".join
+)
+def test_quoted_text_does_not_replace_a_value_that_is_not_json(run_fake, old_value, command):
+    run_fake("put", "/k", "--raw", old_value)
+    assert_usage_error(run_fake(*command, "/k", "db2.example"), "use --raw")
+    assert run_fake("get", "/k", "-o", "json").json["version"] == 1
+
+
+@pytest.mark.parametrize("arguments", [["db2", "--raw"], ['"db2"'], ["5"]])
+def test_value_that_is_stored_as_typed_replaces_plain_text(run_fake, arguments):
+    run_fake("put", "/k", "--raw", "db1")
+    assert run_fake("put", "/k", *arguments) == (0, "OK\n", "")
+    assert run_fake("get", "/k").out == f"{arguments[0]}\n"
+
+
+def test_put_of_text_needs_no_read_permission(run_fake, monkeypatch):
+    monkeypatch.setattr(MetadataStore, "get", Mock(side_effect=PermissionDenied))
+    assert run_fake("put", "/k", "text") == (0, "OK\n", "")
+
+
+def test_cas_on_plain_text_names_raw(run_fake):
+    run_fake("put", "/k", "--raw", "db1")
+    result = run_fake("cas", "/k", "db1", "db2")
+    assert (result.code, result.out) == (1, "not swapped: db1\n")
+    assert "--raw" in result.err
+    assert run_fake("cas", "/k", "--absent", "db2") == (1, "not swapped: db1\n", "")
+    assert run_fake("cas", "/k", "--raw", "db0", "db2") == (1, "not swapped: db1\n", "")
+    assert run_fake("cas", "/k", "--raw", "db1", "db2") == (0, "swapped\n", "")
