@@ -16,6 +16,7 @@ import pytest
 
 import danube_raft
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, State, errors, when
+from danube_raft.client.core.link import yield_control
 from danube_raft.client.state import HOW_TO_OPEN
 
 LIMIT_S = 30
@@ -301,7 +302,7 @@ async def test_mirror_whose_open_was_cancelled_raises_until_it_has_loaded(danube
         await check_open_has_failed(mirror, store)
 
         opening = asyncio.create_task(mirror.open())
-        await asyncio.sleep(0)
+        await yield_control()
         with raises_how_to_open():
             mirror.get("/m/a")
         await opening
