@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial
 from time import monotonic
-from typing import Final
+from typing import Any, Final
 from weakref import WeakSet
 
 from danube_raft.etcd.api import (
@@ -29,6 +29,7 @@ from danube_raft.etcd.api import (
 )
 from danube_raft.etcd.api.auth.callers import Callers
 from danube_raft.etcd.api.auth.calls import AuthService
+from danube_raft.etcd.api.flow.call_queue import RELEASE
 from danube_raft.etcd.api.flow.node_link import NodeLink
 from danube_raft.etcd.api.gateway import GRPC_METHOD_BY_PATH, JsonCall, respond_error, respond_json
 from danube_raft.etcd.api.health import Health
@@ -94,16 +95,27 @@ QUEUE_KIND_BY_PATH: Final[Mapping[str, str]] = {
     "/etcdserverpb.Lease/LeaseTimeToLive": WRITE,
     "/etcdserverpb.Lease/LeaseLeases": WRITE,
     "/v3lockpb.Lock/Lock": WRITE,
-    "/v3lockpb.Lock/Unlock": WRITE,
+    "/v3lockpb.Lock/Unlock": RELEASE,
     "/v3electionpb.Election/Campaign": WRITE,
     "/v3electionpb.Election/Proclaim": WRITE,
     "/v3electionpb.Election/Leader": READ,
-    "/v3electionpb.Election/Resign": WRITE,
+    "/v3electionpb.Election/Resign": RELEASE,
 }
 """The calls that wait in an overload. Streams, revocations, logins, probes and administration never do."""
+DETECT_RELEASE_BY_PATH: Final[Mapping[str, Callable[[Any], bool]]] = {
+    "/etcdserverpb.KV/DeleteRange": locks.is_recipe_unlock,
+    "/etcdserverpb.Lease/LeaseRevoke": lambda _: True,
+    "/v3lockpb.Lock/Unlock": lambda _: True,
+    "/v3electionpb.Election/Resign": lambda _: True,
+}
 HANDLERS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
     **{
-        path: partial(serve_unary, service, queue_kind=QUEUE_KIND_BY_PATH.get(path))
+        path: partial(
+            serve_unary,
+            service,
+            queue_kind=QUEUE_KIND_BY_PATH.get(path),
+            detect_release=DETECT_RELEASE_BY_PATH.get(path),
+        )
         for path, service in UNARY_METHODS.items()
     },
     "/etcdserverpb.Cluster/MemberAdd": partial(cluster.serve_member_change, cluster.add_member),
@@ -147,7 +159,9 @@ class EtcdRouter:
         self._handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
             **HANDLERS,
             **AuthService().handlers,
-            "/etcdserverpb.KV/Txn": partial(serve_unary, txn_service, queue_kind=WRITE),
+            "/etcdserverpb.KV/Txn": partial(
+                serve_unary, txn_service, queue_kind=WRITE, detect_release=locks.is_recipe_resignation
+            ),
             "/etcdserverpb.Lease/LeaseKeepAlive": partial(
                 self.redirects.serve_keep_alive, lease.KeepAliveCalls().serve
             ),

@@ -17,7 +17,7 @@ from google.protobuf import json_format
 
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.messages import METHODS
-from danube_raft.etcd.grpc.call import LargeMessage, Status, describe_oversized_message
+from danube_raft.etcd.grpc.call import TOO_MANY_REQUESTS, LargeMessage, Status, describe_oversized_message
 from danube_raft.etcd.grpc.exchange import Exchange, HeaderFields, ignore
 
 _METHOD_BY_PATH: Final = {
@@ -205,7 +205,7 @@ class JsonCall:
                 status=Status.RESOURCE_EXHAUSTED, text=f"the request body is too large: the limit is {max_bytes} bytes"
             )
         elif not self.exchange.set_partial_bytes(body_bytes):
-            self.finish(status=Status.RESOURCE_EXHAUSTED, text="too many incomplete requests on this connection")
+            self.finish(status=Status.RESOURCE_EXHAUSTED, text=TOO_MANY_REQUESTS)
         else:
             self._body += data
 

@@ -27,7 +27,7 @@ from danube_raft.errors import (
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.records import EtcdError, server_error, to_etcd_lease_id, to_node_lease_id, with_header
 from danube_raft.etcd.api.service import NODE_REQUEST_TIMEOUT_MS, Client, NodeRequest, Procedure
-from danube_raft.etcd.grpc.call import Rpc, Status
+from danube_raft.etcd.grpc.call import TOO_MANY_REQUESTS, Rpc, Status
 from danube_raft.kv.limits import LEASE_PAGE_SIZE
 from danube_raft.node.renewal_delay import HoldBackoff, choose_renewal_delay_ms
 from danube_raft.wire.byte_key import key_bytes
@@ -281,7 +281,7 @@ class KeepAlive:
     def on_request(self, request: Any) -> None:
         """Renew a lease."""
         if len(self._round_requests) + len(self._waiting_requests) >= MAX_PENDING_RENEWALS:
-            self._call.finish(status=Status.RESOURCE_EXHAUSTED, text="etcdserver: too many requests")
+            self._call.finish(status=Status.RESOURCE_EXHAUSTED, text=TOO_MANY_REQUESTS)
             return
 
         if not self._round_requests and self._can_wait:

@@ -26,6 +26,7 @@ from danube_raft.etcd.api.queue_scan import WaiterSearch, scan_queue
 from danube_raft.etcd.api.records import EtcdError, server_error, to_node_lease_id, with_header
 from danube_raft.etcd.api.service import NodeRequest, Procedure
 from danube_raft.etcd.grpc.call import Status
+from danube_raft.etcd.grpc.held_requests import WAITER_KEY_END
 from danube_raft.kv.results import LOCK_KEY_COLLISION, TOO_MANY_LOCK_KEYS, error_message
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import DELETE_EVENT, LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, STALE, WireReply
@@ -126,6 +127,18 @@ def check_recipe_key_collision(request: Any, response: Any) -> None:
         for found in response.responses[0].response_range.kvs[:1]:
             if found.key == put.key and is_key_collision(put.key, *map(to_node_lease_id, (found.lease, put.lease))):
                 raise _key_collision_error()
+
+
+def is_recipe_unlock(request: Any) -> bool:
+    """Whether a DeleteRange has the form of the Go client's `Mutex.Unlock`."""
+    return not request.range_end and WAITER_KEY_END.search(request.key) is not None
+
+
+def is_recipe_resignation(request: Any) -> bool:
+    """Whether a Txn has the form of the Go client's `Election.Resign`."""
+    if request.failure or len(request.compare) != 1 or len(request.success) != 1:
+        return False
+    return is_recipe_unlock(request.success[0].request_delete_range)
 
 
 def _key_collision_error() -> EtcdError:

@@ -26,15 +26,15 @@ from time import monotonic
 from typing import Any, NamedTuple, TypeAlias
 
 from danube_raft.errors import Overloaded, Timeout, Uncertain
-from danube_raft.etcd.api.flow.call_queue import TOO_MANY_REQUESTS, CallQueue, ParsedCall, StartedCall
+from danube_raft.etcd.api.flow.call_queue import RELEASE, CallQueue, ParsedCall, StartedCall
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
-from danube_raft.etcd.api.flow.client_ids import assign_client_id
+from danube_raft.etcd.api.flow.client_ids import assign_client_id, assign_release_id
 from danube_raft.etcd.api.flow.cpu_turns import TakeCpuTurn
 from danube_raft.etcd.api.flow.node_link import BACKLOG_TIMEOUT_REPLY, CONNECTION_LOST_REPLY, NodeLink, find_holder
 from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn, Turn, TurnResult, send_response
 from danube_raft.etcd.api.records import ACCESS_DENIED_CODES, EtcdError, translate_error
 from danube_raft.etcd.api.request_limits import find_write_size_error
-from danube_raft.etcd.grpc.call import Rpc, Status
+from danube_raft.etcd.grpc.call import TOO_MANY_REQUESTS, Rpc, Status
 from danube_raft.etcd.grpc.exchange import Exchange, ignore
 from danube_raft.kv.users import NO_CREDENTIALS
 from danube_raft.log_rate_limiter import LogRateLimiter
@@ -213,6 +213,8 @@ class Execution:
     """Fails the procedure instead of its first write."""
     slot: StartedCall | None = None
     """Its place in a window, which it leaves before it waits for anything but the node's capacity."""
+    is_release: bool = False
+    """Whether the call releases a lock, a leadership or a lease."""
     _turn: Turn | None = None
     _has_waited_for_cpu: bool = False
     _is_cleaning_up: bool = False
@@ -408,8 +410,11 @@ class Execution:
 
         client_id = None
         if self._exchange is not None:
-            # A lane counts as a client, or else all of it would wait for the other reads of one connection.
-            client_id = assign_client_id(self._exchange.connection if self._turn is None else self._turn.lane)
+            if self.is_release:
+                client_id = assign_release_id(self._exchange.connection)
+            else:
+                # A lane counts as a client, or else all of it would wait for the other reads of one connection.
+                client_id = assign_client_id(self._exchange.connection if self._turn is None else self._turn.lane)
             if self._client.link.cpu_turns.pauses.heavy_users:
                 self._client.link.cpu_turns.record_request(self._find_user())
 
@@ -454,6 +459,8 @@ class _UnaryCall:
     _call: Rpc
     _client: Client
     _queue: CallQueue | None
+    _detect_release: Callable[[Any], bool] | None
+    _is_release: bool = False
 
     def on_request(self, request: Any) -> None:
         # A unary call has one message. Once work has started, later input must cause neither more work nor an error.
@@ -461,6 +468,10 @@ class _UnaryCall:
         call.on_message = ignore
         call.on_end = ignore
         call.exchange.is_working = True
+        if self._detect_release is not None and self._detect_release(request):
+            self._is_release = True
+            if self._queue is not None:
+                self._queue = self._client.link.call_queues[RELEASE]
         if self._queue is not None and self._queue.must_wait(call.exchange.connection):
             ParsedCall(call, partial(self._start, request)).wait_in(self._queue)
         else:
@@ -477,6 +488,7 @@ class _UnaryCall:
         timeout_ms = exchange.headers.timeout_ms or MAX_REQUEST_DURATION_MS
         execution = Execution(self._client, procedure, self._on_result, self._on_error, timeout_ms, exchange)
         execution.deadline = exchange.deadline
+        execution.is_release = self._is_release
         execution.node_timeout_ms += exchange.message_bytes // REQUEST_BYTES_PER_ADDED_MS
         execution.write_error = find_write_size_error(exchange.message_bytes, self._client.link.config)
         if self._queue is not None:
@@ -499,10 +511,19 @@ class _UnaryCall:
         self._call.finish(status=Status.INTERNAL, text="grpc: the call has no message")
 
 
-def serve_unary(service: Service, call: Rpc, client: Client, queue_kind: str | None = None) -> None:
-    """Serve a unary call. With `queue_kind`, it takes its turn in that queue of `NodeLink.call_queues`."""
+def serve_unary(
+    service: Service,
+    call: Rpc,
+    client: Client,
+    queue_kind: str | None = None,
+    detect_release: Callable[[Any], bool] | None = None,
+) -> None:
+    """Serve a unary call. With `queue_kind`, it takes its turn in that queue of `NodeLink.call_queues`.
+
+    If `detect_release` is true for its request, it waits only behind other releases.
+    """
     queue = None if queue_kind is None else client.link.call_queues[queue_kind]
-    unary_call = _UnaryCall(service, call, client, queue)
+    unary_call = _UnaryCall(service, call, client, queue, detect_release)
     call.on_message = unary_call.on_request
     call.on_end = unary_call.on_end
 

@@ -26,6 +26,9 @@ _GZIP_WBITS: Final = 16 + zlib.MAX_WBITS
 _PERCENT_ENCODING_SAFE_CHARS: Final = " !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~"
 """The characters that are not percent-encoded in a status message."""
 
+TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"
+"""Rejects a call that may succeed later. Go's `errors.Is` compares the whole text, so nothing may be added to it."""
+
 
 class Status(IntEnum):
     """gRPC status codes."""
@@ -198,7 +201,7 @@ class GrpcCall:
     def _enforce_buffer_limit(self) -> None:
         is_within_limit = self.exchange.set_partial_bytes(len(self._buffer))
         if not is_within_limit and self._buffer:
-            self.finish(status=Status.RESOURCE_EXHAUSTED, text="grpc: too many incomplete messages on this connection")
+            self.finish(status=Status.RESOURCE_EXHAUSTED, text=TOO_MANY_REQUESTS)
 
     def _on_request_end(self) -> None:
         if self._buffer and not self.exchange.is_finished:

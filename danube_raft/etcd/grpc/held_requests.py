@@ -12,6 +12,7 @@ decides what is valid.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol, TypeAlias, final
 
@@ -30,6 +31,10 @@ from danube_raft.etcd.grpc.streams import Stream
 
 MAX_WINDOW_INCREMENT: Final = 1 << 24
 """gRPC's C core adds a few bytes to both windows with every call. `http2.py` checks larger increments."""
+WAITER_KEY_END: Final = re.compile(rb"/[0-9a-f]{12,16}\Z")
+"""Ends the key of a lock's waiter, if a server has generated its lease ID. A message with this ending is not held,
+because only its parsed form shows whether it releases the lock, and so in which queue it must wait."""
+_WAITER_KEY_END_BYTES: Final = 17
 _new_tuple: Final = tuple.__new__
 """Takes a third of the time of a named tuple's constructor."""
 # Plain integers for the hot path, because enum member lookup is slow.
@@ -115,6 +120,7 @@ class HeldRequests:
         requests_bytes = 0
         total_bytes = len(data)
         unpack_frame_header = FRAME_HEADER.unpack_from
+        find_waiter_key_end = WAITER_KEY_END.search
 
         while (payload_offset := offset + FRAME_HEADER_BYTES) <= total_bytes:
             length_and_type, flags, stream_id = unpack_frame_header(data, offset)
@@ -143,6 +149,8 @@ class HeldRequests:
             elif frame_type == _DATA_FRAME_TYPE:
                 opened = held.get(stream_id)
                 if flags != END_STREAM or not payload_bytes or opened is None or type(opened) is HeldRequest:
+                    break
+                if find_waiter_key_end(data, end_offset - _WAITER_KEY_END_BYTES, end_offset):
                     break
                 headers, arrived_at = opened
                 if headers.fields[":path"] != requests_path:

@@ -4,6 +4,7 @@ The real link and procedures run in virtual time. The node is a model with a fix
 the port decides which requests are served.
 """
 
+import math
 import random
 from collections import Counter, deque
 from functools import partial
@@ -26,6 +27,7 @@ from danube_raft.wire import codec
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, OP, REQUEST_ID, STALE, TIMEOUT_MS, VERSION
 from danube_raft.wire.declarations import READ, WRITE
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, GetOp, PutOp
+from tests.etcd.api.fake_link import FakeNodeCall
 from tests.simulator.schedule import SECOND, Schedule
 from tests.simulator.virtual_loop import VirtualLoop
 from tests.support.suite.line_counter import count_executed_lines
@@ -35,6 +37,8 @@ CAPACITY_PER_S = 20
 NODE_SLOTS = 8
 NETWORK_DELAY_S = 0.06
 PUT = NodeRequest(PutOp(key=b"a", value=b""))
+UNLOCK = [PUT]
+"""The steps of a call that counts as a release."""
 RANGE = NodeRequest(EMPTY_RANGE_READ, STALE)
 LARGE_GET = NodeRequest(GetOp(b"a"), STALE)
 """The node responds at once, and the port needs the time for the translation."""
@@ -164,7 +168,7 @@ class Call:
         )
         queue_kind = WRITE if isinstance(steps, list) and steps[0] is PUT else READ
         user = pack_caller(Credentials(has_open_access=False, token=token).pack()) if token else b"user"
-        service.serve_unary(self._run_steps, self, Client(port.link, user), queue_kind)
+        service.serve_unary(self._run_steps, self, Client(port.link, user), queue_kind, lambda steps: steps is UNLOCK)
         port.loop.call_at(start_s, self.on_message, steps)
         port.loop.call_at(self._deadline, lambda: self.outcome or self.exchange.on_close())
 
@@ -226,6 +230,44 @@ def test_overloading_connection_does_not_delay_another(port, queue):
     light_calls = port.offer(rng, 0.2, 0.01, 8, partial(create_call, connection=Connection()))
     port.run_until(11)
     assert set(count_outcomes(light_calls)) == {"ok"}
+
+
+@pytest.mark.parametrize("waits_in_call_queue", [True, False])
+def test_release_is_served_while_its_connection_overloads_the_node(port, waits_in_call_queue):
+    fix_write_window(port, 4 if waits_in_call_queue else math.inf)
+    rng, connection = random.Random(1), Connection()
+    puts = port.offer(rng, 5, 0.01, 8, partial(Call, port, [PUT], 2, connection=connection))
+    releases = port.offer(rng, 0.2, 0.01, 8, partial(Call, port, UNLOCK, 2, connection=connection))
+    port.run_until(11)
+    assert count_outcomes(puts)["ok"] < len(puts) / 2
+    assert set(count_outcomes(releases)) == {"ok"}
+
+
+WAITER_KEY = b"/lock/1a2b3c4d5e6f70"
+RESIGNATION = {
+    "compare": [{"key": WAITER_KEY, "target": 1, "create_revision": 5}],
+    "success": [{"request_delete_range": {"key": WAITER_KEY}}],
+}
+
+
+@pytest.mark.parametrize(
+    ("path", "fields", "is_release"),
+    [
+        ("/etcdserverpb.KV/DeleteRange", {"key": WAITER_KEY}, True),
+        ("/etcdserverpb.KV/DeleteRange", {"key": b"/jobs/123"}, False),
+        ("/etcdserverpb.KV/DeleteRange", {"key": WAITER_KEY, "range_end": b"z"}, False),
+        ("/etcdserverpb.KV/Txn", RESIGNATION, True),
+        ("/etcdserverpb.KV/Txn", RESIGNATION | {"success": [{"request_put": {"key": WAITER_KEY}}]}, False),
+        ("/etcdserverpb.Lease/LeaseRevoke", {"ID": 7}, True),
+        ("/v3lockpb.Lock/Unlock", {"key": b"/lock/7"}, True),
+        ("/v3electionpb.Election/Resign", {"leader": {"key": b"/lock/7", "rev": 5}}, True),
+    ],
+)
+async def test_only_releases_pass_the_waiting_writes(path, fields, is_release):
+    call = FakeNodeCall(path)
+    call.link.call_queues[WRITE]._remaining_starts = 0
+    call.send(end=True, **fields)
+    assert len(call.link.requests) == is_release
 
 
 def list_pages(page_count):

@@ -29,6 +29,8 @@ from tests.support.etcd.http2_client import REQUEST, Client
 
 PATH = "/etcdserverpb.Watch/Watch"
 COMPACTED = (1, 1, Compacted.code, 1, 1, 1, 9, "compacted", 3)
+NO_MEMORY = (1, 1, Overloaded.code, 1, 1, 1, 1, "no memory", WATCH_MEMORY_FULL)
+GO_CLIENT = {stream.GO_CLIENT_HEADER: "3.7.0"}
 
 
 def progress_frame(revision, store_revision=None):
@@ -325,17 +327,50 @@ async def test_reserve_of_the_port_serves_only_another_user(monkeypatch, tokens,
 
 async def test_lack_of_memory_rejects_new_watches_and_retries_open_ones(monkeypatch):
     monkeypatch.setattr(shares, "REJECTION_S", 60)
-    no_memory = (1, 1, Overloaded.code, 1, 1, 1, 1, "no memory", WATCH_MEMORY_FULL)
     call = call_with_watches()
     call.send(create_request={"key": b"a"})
-    call.link.watch_callbacks[1](no_memory)
+    call.link.watch_callbacks[1](NO_MEMORY)
     call.send(create_request={"key": b"a"})
-    assert [each.cancel_reason for each in call.take_responses()] == ["etcdserver: too many requests: no memory"] * 2
+    assert [each.cancel_reason for each in call.take_responses()] == ["etcdserver: too many requests"] * 2
     assert len(call.link.watch_callbacks) == 2
 
-    call.link.watch_callbacks[0](no_memory)
+    call.link.watch_callbacks[0](NO_MEMORY)
     await wait_until(lambda: len(call.link.watch_callbacks) == 3)
     assert call.take_responses() == []
+
+
+async def test_watch_that_the_go_client_resumes_waits_for_memory():
+    call = FakeNodeCall(PATH, GO_CLIENT)
+    call.send(create_request={"key": b"a", "start_revision": 6})
+    call.link.watch_callbacks[0](NO_MEMORY)
+    assert call.take_responses() == []
+
+    await wait_until(lambda: len(call.link.watch_callbacks) == 2)
+    call.link.watch_callbacks[1](progress_frame(5))
+    call.link.watch_callbacks[1](events_frame(6))
+    created, changed = call.take_responses()
+    assert (created.created, created.canceled, changed.events[0].kv.mod_revision) == (True, False, 6)
+
+
+async def test_watch_that_the_go_client_resumes_waits_at_the_limit(monkeypatch):
+    call = FakeNodeCall(PATH, GO_CLIENT)
+    monkeypatch.setattr(shares, "MAX_WATCHES_PER_ETCD_PORT", 0)
+    for _ in range(2):
+        call.send(create_request={"key": b"a", "start_revision": 6})
+    assert (call.link.watch_callbacks, call.take_responses()) == ([], [])
+
+    monkeypatch.setattr(shares, "MAX_WATCHES_PER_ETCD_PORT", 40)
+    await wait_until(lambda: call.link.watch_callbacks)
+    call.link.watch_callbacks[0](progress_frame(5))
+    assert [response.canceled for response in call.take_responses()] == [False, True], "only one watch may wait"
+
+
+@pytest.mark.parametrize(("metadata", "start_revision"), [(GO_CLIENT, 0), ({}, 6)])
+async def test_watch_that_is_not_resumed_is_rejected_without_memory(metadata, start_revision):
+    call = FakeNodeCall(PATH, metadata)
+    call.send(create_request={"key": b"a", "start_revision": start_revision})
+    call.link.watch_callbacks[0](NO_MEMORY)
+    assert [each.cancel_reason for each in call.take_responses()] == ["etcdserver: too many requests"]
 
 
 async def test_watches_of_a_closed_call_are_canceled_in_batches(monkeypatch):

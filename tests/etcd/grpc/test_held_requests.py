@@ -177,6 +177,12 @@ def test_held_requests_count_against_the_limit_of_streams(server, sender, monkey
     assert server.list_frames()[0] == (FrameType.RST_STREAM, 0, 9, UINT32.pack(ErrorCode.REFUSED_STREAM))
 
 
+def test_request_that_may_release_a_lock_is_not_held(server, sender):
+    unlock = sender.open() + pack_frame(FrameType.DATA, END_STREAM, sender.stream_id, b"/lock/1a2b3c4d5e6f70")
+    server.http2.receive(unlock + sender.call())
+    assert (list(server.requests), list(server.waiting)) == ([3], [5])
+
+
 def test_lost_connection_withdraws_its_requests(server, sender):
     server.http2.receive(sender.call() + sender.open())
     server.http2.connection_lost()

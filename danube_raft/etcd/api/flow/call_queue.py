@@ -3,7 +3,8 @@
 A call waits while the window is full (`call_window.py`), or while the port has started enough calls in this event-loop
 iteration. Waiting and rejecting cost a small part of serving, so the port keeps reading its sockets in an overload, and
 the renewals behind the excess calls arrive in time. Reads and writes have a queue each, because they have different
-bottlenecks. Calls may overtake those of the other queue, which is safe because a waiting call has no response yet.
+bottlenecks. Releases of locks have a third, because clients do not retry them, and keep renewing the lock's lease.
+Calls may overtake those of another queue, which is safe because a waiting call has no response yet.
 
 Invariants:
 - The calls of a connection start in the order in which their messages arrived. Connections take turns.
@@ -30,7 +31,7 @@ from typing import Final, TypeAlias
 from danube_raft.etcd.api.flow.call_window import CallWindow, Slot
 from danube_raft.etcd.api.flow.patience import Patience, get_timeout_ms
 from danube_raft.etcd.api.flow.rejections import Rejections
-from danube_raft.etcd.grpc.call import Rpc, Status, encode_error
+from danube_raft.etcd.grpc.call import TOO_MANY_REQUESTS, Rpc, Status, encode_error
 from danube_raft.etcd.grpc.exchange import Exchange, ignore
 from danube_raft.etcd.grpc.held_requests import HeldRequest, HoldingConnection
 from danube_raft.etcd.grpc.limits import MAX_CONCURRENT_CALLS
@@ -38,7 +39,8 @@ from danube_raft.kv.fair_share import can_use_reserve
 from danube_raft.wire.declarations import READ, WRITE
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
-TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"
+RELEASE: Final = "release"
+"""The kind of the calls that release a lock or a leadership."""
 _REJECTION_BLOCK: Final = encode_error(Status.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS)
 
 STARTS_PER_ITERATION: Final = 128
@@ -134,7 +136,7 @@ def create_call_queues(
     rejections: Rejections, measure_free_space: Callable[[], tuple[int, int]], reserve: tuple[int, int]
 ) -> dict[str, CallQueue]:
     """The queues of one port, by the kind of their calls."""
-    return {kind: CallQueue(rejections, measure_free_space, reserve) for kind in (READ, WRITE)}
+    return {kind: CallQueue(rejections, measure_free_space, reserve) for kind in (READ, WRITE, RELEASE)}
 
 
 class CallQueue:

@@ -5,6 +5,9 @@ connection to the node is lost or the node cannot serve, the watch restarts at t
 only a pause. The node gets its credit back when the client has read the events, which limits what a slow client holds
 here. With many watches that is not enough, so they pause and restart in the same way (`backlogs.py`).
 
+If the node or the port has no room for a watch, a create request is rejected. A watch that the client already has is
+retried instead, and so is one that it may be resuming on a new call, because the application would lose it for good.
+
 Clients resume from the revision in a header. So the client has received all events up to the revision of each header
 with events.
 
@@ -33,9 +36,8 @@ from danube_raft.etcd.api.request_limits import GRPC_OVERHEAD_BYTES
 from danube_raft.etcd.api.service import INTERNAL_SUPERUSER, NODE_REQUEST_TIMEOUT_MS, READ_BARRIER, Client
 from danube_raft.etcd.api.watches import encoding
 from danube_raft.etcd.api.watches.large_revision import LargeRevision
-from danube_raft.etcd.api.watches.shares import TOO_MANY_REQUESTS
 from danube_raft.etcd.api.watches.starts import WatchStarts
-from danube_raft.etcd.grpc.call import GrpcCall, Rpc
+from danube_raft.etcd.grpc.call import TOO_MANY_REQUESTS, GrpcCall, Rpc
 from danube_raft.kv.events import event_revision
 from danube_raft.node.handler import EXTRA_ATTEMPT
 from danube_raft.wire.client import (
@@ -77,15 +79,8 @@ def _translate_watch(request: Any) -> WatchKeyOp | WatchRangeOp:
     return WatchRangeOp(start=truncate_range_bound(start), end=to_range_end(end), **flags)
 
 
-def _describe_lack_of_memory(reply: WireReply) -> str:
-    """The text for the client if the node lacks the memory for a watch, otherwise an empty string.
-
-    That rejects a create request. A watch that the client already has is retried instead.
-    """
-    if reply[REPLY_STATUS] != Overloaded.code:
-        return ""
-    error = read_error(reply)
-    return f"{TOO_MANY_REQUESTS}: {error.message}" if error.details == WATCH_MEMORY_FULL else ""
+def _is_lack_of_memory(reply: WireReply) -> bool:
+    return reply[REPLY_STATUS] == Overloaded.code and read_error(reply).details == WATCH_MEMORY_FULL
 
 
 class WatchOwner(Protocol):
@@ -119,7 +114,7 @@ class WatchOwner(Protocol):
 class RangeWatch:
     """Turns the frames of a watch at the node into responses."""
 
-    def __init__(self, stream: WatchOwner, watch_id: int, request: Any) -> None:
+    def __init__(self, stream: WatchOwner, watch_id: int, request: Any, may_be_resumed: bool) -> None:
         self.id = watch_id
         self.encoded_id = encoding.encode_watch_id(watch_id)
         self.link = stream.client.link
@@ -141,6 +136,7 @@ class RangeWatch:
         """Where the Go client would resume. 0: at the revision of `created`, whose events precede the watch."""
 
         self._stream = stream
+        self._may_be_resumed = may_be_resumed
         # The request is not kept, because its keys may have megabytes.
         self._allows_fragments = request.fragment
         self._operation = _translate_watch(request)
@@ -176,6 +172,10 @@ class RangeWatch:
     def start(self) -> None:
         """Queue the start or restart of the watch at the node."""
         if self._stream.is_closed:
+            return
+        is_admitted = self.was_create_response_sent or not self._may_be_resumed
+        if not (is_admitted or self._stream.start_limiter.shares.can_add_watch(self._stream.share_holder)):
+            self._restart_later()
             return
         self.is_starting = True
         self._stream.start_limiter.add(self._stream, self)
@@ -254,7 +254,8 @@ class RangeWatch:
             return
 
         first_frame = buffered_frames[0]
-        if reason := self._cancel_reason(first_frame) or _describe_lack_of_memory(first_frame):
+        reason = TOO_MANY_REQUESTS if _is_lack_of_memory(first_frame) else self._cancel_reason(first_frame)
+        if reason:
             self._stream.remove(self)
             self._stream.send(**rejection_fields(reason))
             return
@@ -286,8 +287,8 @@ class RangeWatch:
         is_first_frame = not self._frames_awaiting_create_response
         if is_first_frame and reply[REPLY_STATUS] in ACCESS_DENIED_CODES and not self._has_passed_read_barrier:
             self._restart_after_read_barrier()
-        elif is_first_frame and (reason := _describe_lack_of_memory(reply)):
-            self._stream.start_limiter.shares.record_rejection(self._stream.share_holder, reason)
+        elif is_first_frame and _is_lack_of_memory(reply) and not self._may_be_resumed:
+            self._stream.start_limiter.shares.record_rejection(self._stream.share_holder)
             self._frames_awaiting_create_response.append(reply)
             self._stream.send_queued_responses()
         elif is_first_frame and reply[REPLY_STATUS] not in (0, Compacted.code) and not self._cancel_reason(reply):

@@ -9,13 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from time import monotonic
-from typing import Final
 
 from danube_raft.etcd.api.service import Client
 from danube_raft.kv.fair_share import has_room
 from danube_raft.wire.watch_operations import CONNECTION_SHARE_WEIGHT, MAX_WATCHES_PER_ETCD_PORT
 
-TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"
 REJECTION_S = 0.2
 
 
@@ -31,24 +29,19 @@ class WatchShares:
     def __init__(self) -> None:
         self.total = 0
         self._counts_by_user: dict[Hashable, int] = {}
-        self._rejections_by_user: dict[Hashable, tuple[float, str]] = {}
-        """Until when the node's rejection applies, and its reason. Only for users who have watches."""
+        self._rejected_until_by_user: dict[Hashable, float] = {}
+        """Until when the node's rejection applies. Only for users who have watches."""
 
-    def find_rejection(self, user: Hashable) -> str:
-        """Return why the user may not create a watch, or an empty string."""
-        held_count = self._counts_by_user.get(user, 0)
+    def can_add_watch(self, user: Hashable) -> bool:
+        """Whether the user may create a watch."""
+        if user in self._rejected_until_by_user and monotonic() < self._rejected_until_by_user[user]:
+            return False
         weight = CONNECTION_SHARE_WEIGHT if isinstance(user, int) else 1
-        if not has_room(MAX_WATCHES_PER_ETCD_PORT, self.total, weight * held_count):
-            return TOO_MANY_REQUESTS
-        if user in self._rejections_by_user:
-            rejected_until, reason = self._rejections_by_user[user]
-            if monotonic() < rejected_until:
-                return reason
-        return ""
+        return has_room(MAX_WATCHES_PER_ETCD_PORT, self.total, weight * self._counts_by_user.get(user, 0))
 
-    def record_rejection(self, user: Hashable, reason: str) -> None:
+    def record_rejection(self, user: Hashable) -> None:
         """Note that the node lacks the memory for a watch that `count` includes."""
-        self._rejections_by_user[user] = monotonic() + REJECTION_S, reason
+        self._rejected_until_by_user[user] = monotonic() + REJECTION_S
 
     def count(self, user: Hashable, change: int) -> None:
         """Count watches that were created, or with a negative number, removed."""
@@ -56,4 +49,4 @@ class WatchShares:
         if count := self._counts_by_user.pop(user, 0) + change:
             self._counts_by_user[user] = count
         else:
-            self._rejections_by_user.pop(user, None)
+            self._rejected_until_by_user.pop(user, None)

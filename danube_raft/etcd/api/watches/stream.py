@@ -22,9 +22,9 @@ from danube_raft.etcd.api.service import Client
 from danube_raft.etcd.api.watches.encoding import encode_header
 from danube_raft.etcd.api.watches.progress import ProgressNotifier
 from danube_raft.etcd.api.watches.range_watch import NO_WATCH_ID, RangeWatch, rejection_fields
-from danube_raft.etcd.api.watches.shares import TOO_MANY_REQUESTS, find_user
+from danube_raft.etcd.api.watches.shares import find_user
 from danube_raft.etcd.api.watches.starts import start_limiter_for_link
-from danube_raft.etcd.grpc.call import GrpcCall, Rpc, Status
+from danube_raft.etcd.grpc.call import TOO_MANY_REQUESTS, GrpcCall, Rpc, Status
 from danube_raft.etcd.grpc.exchange import ignore
 from danube_raft.kv.watches import LARGE_EVENT_BYTES
 from danube_raft.wire.watch_operations import WatchCancelOp
@@ -108,10 +108,12 @@ class WatchStream:
         self.send_queued_responses()
 
     def _create(self, request: Any) -> None:
-        if reason := self._reason_to_reject(request):
+        # The Go client resumes with a start revision, and awaits each response. So at most one watch of a call waits.
+        may_be_resumed = self.can_client_resume and request.start_revision > 0 and not self._response_queue
+        if reason := self._reason_to_reject(request, may_be_resumed):
             self._response_queue.append(rejection_fields(reason))
             return
-        watch = RangeWatch(self, request.watch_id or self._allocate_id(), request)
+        watch = RangeWatch(self, request.watch_id or self._allocate_id(), request, may_be_resumed)
         self.watches_by_id[watch.id] = watch
         self.start_limiter.shares.count(self.share_holder, 1)
         self._response_queue.append(watch)
@@ -119,7 +121,7 @@ class WatchStream:
             self._progress_notifier.subscribe(watch)
         watch.start()
 
-    def _reason_to_reject(self, request: Any) -> str:
+    def _reason_to_reject(self, request: Any, may_be_resumed: bool) -> str:
         """The checks are in etcd's order. Returns an empty string for a valid request."""
         if request.start_revision < 0:
             return "etcdserver: mvcc: required revision has been compacted"
@@ -127,7 +129,9 @@ class WatchStream:
             return "mvcc: watcher range is empty"
         if request.watch_id and self._is_in_use(request.watch_id):
             return "mvcc: duplicate watch ID provided on the WatchStream"
-        return self.start_limiter.shares.find_rejection(self.share_holder)
+        if not (may_be_resumed or self.start_limiter.shares.can_add_watch(self.share_holder)):
+            return TOO_MANY_REQUESTS
+        return ""
 
     def _is_in_use(self, watch_id: int) -> bool:
         return watch_id in self.watches_by_id or watch_id in self.compacted_ids
