@@ -29,6 +29,7 @@ from danube_raft.errors import PermissionDenied
 
 from ..exit_codes import FAILED, NOT_FOUND
 from ..json_text import NonFiniteNumberError, dump_json, is_json, parse_float_literal, parse_json
+from ..lease_id import resolve_lease_id
 from ..options import (
     ConsistencyOption,
     KeyArgument,
@@ -80,10 +81,9 @@ VALUE_HELP = (
     "Use --text for a string that may look like JSON, such as 77950e8."
 )
 LeaseOption = Annotated[
-    int | None,
+    str | None,
     typer.Option(
         metavar="ID",
-        min=1,
         help="Attach the key to this lease. The key is deleted when the lease expires or is revoked.",
     ),
 ]
@@ -316,8 +316,9 @@ def put(
 
     with settings.store() as store:
         _reject_quoting_raw_value(store, key, data)
+        lease_id = 0 if lease is None else resolve_lease_id(store, lease)
         if ttl_ms is None:
-            put_result = store.put(key, data, prev=prev, lease=lease or 0)
+            put_result = store.put(key, data, prev=prev, lease=lease_id)
         else:
             put_result = store.put_with_ttl(key, data, ttl_ms, prev=prev)
 
@@ -438,7 +439,8 @@ def cas(
     with settings.store(raw=raw) as store:
         if revision is not None:
             _reject_quoting_raw_value(store, key, encoded_values[-1])
-        result = store.compare_and_swap(key, expected, encoded_values[-1], ttl_ms=ttl_ms, lease=lease or 0)
+        lease_id = 0 if lease is None else resolve_lease_id(store, lease)
+        result = store.compare_and_swap(key, expected, encoded_values[-1], ttl_ms=ttl_ms, lease=lease_id)
 
     _show_cas_result(key, result, settings.format())
     if not result.swapped:

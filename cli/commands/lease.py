@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from ..lease_id import parse_lease_id, resolve_lease_id
 from ..options import Settings, command_group, option_without_env, parse_duration_ms, with_settings
 from ..output import format_key, key_to_json, show, show_result
 
@@ -29,7 +30,9 @@ app = command_group(
 RENEWALS_PER_TTL = 3
 """Number of renewals per TTL."""
 
-LeaseArgument = Annotated[int, typer.Argument(metavar="LEASE", min=1, help="Lease ID, as printed by `lease grant`.")]
+LeaseArgument = Annotated[
+    str, typer.Argument(metavar="LEASE", help="Lease ID, as printed by `lease grant` or by `etcdctl`.")
+]
 
 
 @app.command()
@@ -41,10 +44,8 @@ def grant(
         typer.Argument(metavar="TTL", help="Time to live, such as 500ms, 32s or 5m. A bare number means seconds."),
     ],
     lease: Annotated[
-        int | None,
-        option_without_env(
-            "LEASE", "Use this lease ID. [default: the next unused ID]", "--id", min=1, show_default=False
-        ),
+        str | None,
+        option_without_env("LEASE", "Use this lease ID. [default: the next unused ID]", "--id", show_default=False),
     ] = None,
 ) -> None:
     """Grant a lease and print its ID.
@@ -52,8 +53,9 @@ def grant(
     The lease expires after the TTL unless it is renewed.
     """
     ttl_ms = parse_duration_ms("TTL", ttl)
+    requested_id = 0 if lease is None else parse_lease_id(lease)
     with settings.store() as store:
-        lease_id = store.lease_grant(ttl_ms, lease=lease or 0)
+        lease_id = store.lease_grant(ttl_ms, lease=requested_id)
     show_result(settings.format(), {"lease": lease_id, "ttl_ms": ttl_ms}, str(lease_id))
 
 
@@ -61,7 +63,7 @@ def grant(
 @with_settings(timeout="30s")  # long enough to survive a leader election
 def keep_alive(
     settings: Settings,
-    leases: Annotated[list[int], typer.Argument(metavar="LEASE", min=1, help="One or more lease IDs.")],
+    leases: Annotated[list[str], typer.Argument(metavar="LEASE", help="One or more lease IDs.")],
     once: Annotated[bool, typer.Option("--once", help="Renew once and exit.")] = False,
 ) -> None:
     """Renew leases until Ctrl-C.
@@ -69,10 +71,11 @@ def keep_alive(
     Fails as soon as any of the leases has expired or been revoked.
     """
     with settings.store() as store:
+        lease_ids = [resolve_lease_id(store, lease) for lease in leases]
         while True:
-            ttls_ms = store.lease_keep_alive(*leases)
+            ttls_ms = store.lease_keep_alive(*lease_ids)
             if once:
-                rows = list(zip(leases, ttls_ms, strict=True))
+                rows = list(zip(lease_ids, ttls_ms, strict=True))
                 json_output = [{"lease": lease, "ttl_ms": ttl_ms} for lease, ttl_ms in rows]
                 show(settings.format(), json_output, ("LEASE", "TTL MS"), rows, ["OK"])
                 return
@@ -87,7 +90,7 @@ def revoke(settings: Settings, lease: LeaseArgument) -> None:
     Prints the number of deleted keys.
     """
     with settings.store() as store:
-        removed_count = store.lease_revoke(lease)
+        removed_count = store.lease_revoke(resolve_lease_id(store, lease))
     show_result(settings.format(), {"removed": removed_count}, str(removed_count))
 
 
@@ -100,12 +103,13 @@ def show_lease(
 ) -> None:
     """Show the remaining TTL and key count of a lease."""
     with settings.store() as store:
+        lease_id = resolve_lease_id(store, lease)
         if keys:
-            attached_keys = store.lease_keys(lease)
+            attached_keys = store.lease_keys(lease_id)
             lines = [format_key(key) for key in attached_keys]
             show(settings.format(), list(map(key_to_json, attached_keys)), ("KEY",), [(key,) for key in lines], lines)
             return
-        info = store.lease_time_to_live(lease)
+        info = store.lease_time_to_live(lease_id)
     _show_leases([info], settings, info._asdict())
 
 

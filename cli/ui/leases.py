@@ -6,14 +6,13 @@ list names only the keys of small leases, and the browser does not refresh it au
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 from danube_raft.client.record import LeaseInfo
 from danube_raft.client.sync.store import MetadataStore
-from danube_raft.errors import InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge
-from danube_raft.wire.limits import MAX_LEASE_ID
+from danube_raft.errors import LeaseNotFound, PermissionDenied, RequestTooLarge
 
+from ..lease_id import parse_lease_id, resolve_lease_id
 from .fields import Query, key_json
 
 PAGE_LEASES = 50
@@ -25,13 +24,13 @@ MAX_KEYS_OF_ONE_LEASE = 1_000
 
 def list_leases(store: MetadataStore, query: Query) -> dict[str, Any]:
     """The lease with the ID `lease`, or else one page of leases from the ID `start` on."""
-    if lease_id := _parse_lease_id(query.get("lease", "")):
+    if lease_text := query.get("lease"):
         try:
-            lease = store.lease_time_to_live(lease_id)
+            lease = store.lease_time_to_live(resolve_lease_id(store, lease_text))
         except LeaseNotFound:
             return {"leases": [], "total": 0, "next": None}
         return {"leases": [_lease_json(store, lease, with_keys=True)], "total": 1, "next": None}
-    first_id = _parse_lease_id(query.get("start", ""))
+    first_id = parse_lease_id(query.get("start") or "1")
     all_leases = sorted(store.lease_list())
     leases = [lease for lease in all_leases if lease.lease >= first_id]
     return {
@@ -39,13 +38,6 @@ def list_leases(store: MetadataStore, query: Query) -> dict[str, Any]:
         "total": len(all_leases),
         "next": str(leases[PAGE_LEASES].lease) if len(leases) > PAGE_LEASES else None,
     }
-
-
-def _parse_lease_id(text: str) -> int:
-    """The lease ID in a field, or 0 if the field is empty."""
-    if not re.fullmatch(r"[0-9]{0,20}", text) or int(text or 0) > MAX_LEASE_ID:
-        raise InvalidArgument(f"{text!r} is not a lease ID: expected a decimal number of at most 64 bits")
-    return int(text or 0)
 
 
 def _lease_json(store: MetadataStore, lease: LeaseInfo, with_keys: bool) -> dict[str, Any]:

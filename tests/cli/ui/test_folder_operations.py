@@ -412,6 +412,7 @@ def test_lease_pages_list_every_lease_once_with_its_keys(api, store, monkeypatch
     assert rows == [("70001", 0, []), ("70002", 1, [b"/f/\xff"]), (str(2**63 + 1), 2, [])]
     assert last_page["next"] is None
     assert listed_keys(*api.leases({"lease": str(2**63 + 1)})["leases"]) == [b"/f/a", b"/f/b"]
+    assert api.leases({"lease": f"{70_001:016x}"})["leases"][0]["lease"] == "70001"
     assert api.leases({"lease": "70003"})["leases"] == []
     with pytest.raises(InvalidArgument, match="not a lease ID"):
         api.leases({"lease": str(2**64)})
