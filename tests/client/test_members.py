@@ -67,6 +67,14 @@ def test_leadership_transfer_retry_keeps_target_chosen_by_leader(store, node):
     assert [request[ARGS + 1] for request in node.requests_for("change_members")] == ["", "3"]
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
+def test_removal_retry_names_the_node_id(store, node):
+    """Another member may take the address, and a leader of 0.11.0 forgets a removed member's client address."""
+    node.member_change_waits.append(("waiting for the change to be committed", None, None))
+    store.remove_member("host3:7750")
+    assert [request[ARGS + 1] for request in node.requests_for("change_members")] == ["host3:7750", "3"]
+
+
 @pytest.mark.slow
 def test_member_change_timeout_raises_uncertain_naming_what_it_waited_for(store, node):
     node.member_change_waits.extend([("it does not answer", None, None)] * 100_000)

@@ -158,13 +158,13 @@ impl Client {
 
     async fn change_members(&self, action: &str, node: &str, as_learner: bool, max_wait: Duration) -> Result<u64> {
         let arguments = vec![action.into(), node.into(), as_learner.into()];
-        let is_target_open = node.is_empty();
-        self.run_on_io_thread(move |client| client.drive_change(arguments, is_target_open, max_wait))
+        let should_pin_node = action == "remove" || node.is_empty();
+        self.run_on_io_thread(move |client| client.drive_change(arguments, should_pin_node, max_wait))
             .await
     }
 
     /// Repeats the request for a membership change until the change completes.
-    async fn drive_change(self, arguments: Arguments, is_target_open: bool, max_wait: Duration) -> Result<u64> {
+    async fn drive_change(self, arguments: Arguments, should_pin_node: bool, max_wait: Duration) -> Result<u64> {
         let deadline = deadline_after(max_wait);
         let mut request = self.0.request("change_members", arguments);
         let mut last_progress: Option<Value> = None;
@@ -188,8 +188,8 @@ impl Client {
                         may_have_started = true;
                     }
                     request.cluster_id = reply.cluster_id;
-                    if is_target_open && node_id != 0 {
-                        // Pin the target that the leader chose, because a new leader would choose another target.
+                    if should_pin_node && node_id != 0 {
+                        // An address may pass to another member, and a new leader would choose another transfer target.
                         request.arguments[1] = node_id.to_string().into();
                     }
                     last_progress = Some(progress);

@@ -437,10 +437,11 @@ def _format_node(node: NodeName | None) -> str:
 def next_member_change_op(op: ChangeMembersOp, response: MemberChangeProgress) -> ChangeMembersOp:
     """Return the operation to send after this response.
 
-    If the leader chose the node, as it may for a transfer, the request now names that node, because the next leader
-    would choose a different one.
+    Once the leader has identified the member of a removal, the request names its node ID, because its address may pass
+    to another member. So does a transfer whose target the leader chose, because the next leader would choose another.
     """
-    if op.node or not response["node_id"]:
+    should_pin_node = op.action == "remove" or not op.node
+    if not (should_pin_node and response["node_id"]):
         return op
     return op._replace(node=str(response["node_id"]))
 
