@@ -410,6 +410,8 @@ class Join(NamedTuple):
     """Carries the client address instead of `client_addr` while a leader up to 0.9.0 must not replace its owner."""
     has_owner_responded: bool = False
     """Whether a member with the sender's client address has responded to the sender since its first Join."""
+    keeps_owner: bool = False
+    """Whether the sender does not claim the place of the member with its client address, because it lacks `join`."""
 
 
 class LaterBoot(NamedTuple):

@@ -97,6 +97,33 @@ def test_cluster_grows_to_five_and_shrinks_under_load(tmp_path):
             assert [change.action for change in store.member_history()].count("removed") == 4
 
 
+def test_add_keeps_stopped_owner_of_client_address_until_it_is_named(tmp_path):
+    with closing(RealCluster(tmp_path, 4)) as cluster:
+        *members, new_node = cluster.nodes
+        node_1, node_2, owner = members
+        for node in cluster.nodes:
+            node.arguments = ("--seed-nodes", ",".join(member.raft_endpoint for member in members))
+        cluster.restart(*members)
+        new_node.arguments += ("--client-advertise", owner.endpoint)
+        owner.stop()
+        new_node.spawn()
+
+        add = ("members", "add", new_node.raft_endpoint, "--endpoints", node_1.endpoint)
+        result = node_1.run(*add)
+        assert result.returncode == 1, result
+        assert f"--replace {owner.raft_endpoint}" in result.stderr
+        with node_1.store() as store:
+            assert store.member_history() == []
+
+        node_1.run(*add, "--replace", owner.raft_endpoint, check=True)
+        new_node.await_ready()
+        cluster.await_voters([node_1, node_2, new_node])
+
+        # The command knows only the node that it removes.
+        node_2.run("members", "remove", node_2.endpoint, "--endpoints", node_2.endpoint, "--timeout", "30s", check=True)
+        assert_exits_as_removed(node_2)
+
+
 def test_node_with_seed_in_another_cluster_is_not_ready(tmp_path):
     with closing(RealCluster(tmp_path, 2)) as cluster:
         node_1, node_2 = cluster.nodes

@@ -109,6 +109,9 @@ class ConsensusState:
         """Messages for the kv-server that keep their order with committed entries, and wait until it has a state."""
         self.housekeeping_due_at = 0
 
+        self.awaits_member_change_until = 0
+        """Until when a client of this node is expected to repeat its request for a membership change."""
+
         self.pauses = Pauses(self.config.heartbeat_ms)
         self.condition = Condition()
         self.is_draining = False

@@ -2,6 +2,7 @@
 
 - A node that is not the leader forwards its own kv-server's requests and rejects those of other nodes. Otherwise two
   nodes that each consider the other the leader would forward a request back and forth forever.
+- The leader ignores a node that it has removed, so that node serves the membership requests of its own clients.
 - The kv-server of an older release resends its batches. If the leader has already appended a batch in this term, it
   drops the copy: either the entry commits, or the leadership ends and every kv-server is notified.
 - A check for lost batches is appended only if its predecessor is missing, so a slow disk gets no additional write.
@@ -43,6 +44,8 @@ Origin = tuple[int, int, int]
 MAX_REMEMBERED_WRITES = 8_192
 MIN_SLOW_WRITE_MS = 50
 """A faster disk commits a batch about as soon as the next heartbeat could report its receipt."""
+MEMBER_CHANGE_REPEAT_MS = 3_000
+"""A client repeats an unfinished membership change within this time, even if its last request was lost."""
 
 
 class Forwarding(Collaborator):
@@ -106,10 +109,14 @@ class Forwarding(Collaborator):
             else:
                 core.read_index(read_id, now)
         elif isinstance(message, local.LeaderRequest):
+            is_change = message.request[0] == "change_members"
+            if is_change:
+                self._state.awaits_member_change_until = now + MEMBER_CHANGE_REPEAT_MS
+
             if core is None:
                 error = (NoLeader.code, "no leader is known; try again shortly")
                 self._kv_outbox.append(local.LeaderResult(message.id, error))
-            elif remote_leader_id:
+            elif remote_leader_id and (core.membership.has_member(self._node_id) or not is_change):
                 request_id = (*self._own_id_and_epoch, message.id)
                 self._send(remote_leader_id, peer.AskLeader(request_id, codec.pack(message.request)))
             else:

@@ -101,6 +101,7 @@ PROCEDURES = [
     row("members add host3:2380 --replace host3:2380", {1, 2, 3}, given=[swap_disk]),
     row("members add host3:2380 --replace 3", {1, 2, 3}, given=[swap_disk]),
     row("members remove host3:2380", {1, 2}, "members remove typo:2380", "members remove 99 --force"),
+    row("members remove host3:7750", {1, 2}, "members remove typo:7750"),
     row("members demote 3", {1, 2}, "members demote 99", learners={3}),
     row("members promote 3", {1, 2, 3}, "members promote 99", given=["members demote 3"]),
     row("members transfer 2", {1, 2, 3}, "members transfer 99", leader=2),

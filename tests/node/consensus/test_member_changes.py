@@ -42,10 +42,10 @@ def test_adding_existing_learner_promotes_it():
     assert complete_change(node, "add", "127.0.0.1:3")["kind"] == "voter"
 
 
-def test_adding_voter_as_learner_keeps_it_voter():
+def test_adding_voter_as_learner_is_rejected():
     node = SteppedConsensus()
     node.win_election()
-    assert complete_change(node, "add", "127.0.0.1:3", learner=True)["kind"] == "voter"
+    assert "members demote 127.0.0.1:3" in rejection_reason(node, "add", "127.0.0.1:3", True)
 
 
 def test_removed_node_sending_join_is_not_readmitted():

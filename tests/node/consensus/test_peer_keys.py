@@ -277,8 +277,8 @@ def test_joining_node_replaces_only_member_at_its_address(node, keys):
     assert voter_ids == {1, 2, 4}
 
 
-@pytest.mark.parametrize(("is_invited", "expected_ids"), [(False, {1, 2, 4}), (True, {2, 4})])
-def test_only_invited_node_replaces_owner_of_its_client_address(node, keys, is_invited, expected_ids):
+@pytest.mark.parametrize("is_invited", [False, True])
+def test_node_replaces_no_owner_of_its_client_address(node, keys, is_invited):
     """The joining node has the Raft address of node 3 and the client address of node 1. Neither responds."""
     node.win_election()
     core = node.handler._state.core
@@ -290,7 +290,7 @@ def test_only_invited_node_replaces_owner_of_its_client_address(node, keys, is_i
     deliver_query_reply(node, 4, KEYED_MEMBERS[3].key, address)
     assert try_join(node, keys, address, (), KEYED_MEMBERS[0].client_addr)
     replaced_members = member_changes._list_replaced_members(core, member_changes.joining_nodes[4])
-    assert {1, 2, 3, 4} - {member.node_id for member in replaced_members} == expected_ids
+    assert [member.node_id for member in replaced_members] == [3]
 
 
 def test_refutation_is_stored_although_invited_node_cannot_be_reached(node, keys):

@@ -1,8 +1,8 @@
 """Whose place a joining node takes.
 
 Invariant: a member is removed only by an operator's request, or by a node that has its Raft address or its data
-directory, or by a node that has its client address, if it alone has that address and has not responded since the node
-first asked to join. A restart of a member, however long after a failed change, never removes it.
+directory, or by a node with `join` that has its client address, if it alone has that address and has not responded
+since the node first asked to join. A restart of a member, however long after a failed change, never removes it.
 """
 
 import random
@@ -33,12 +33,12 @@ BALANCER = "balancer:7750"
 
 @pytest.fixture
 def client_addresses(monkeypatch):
-    """By host: the client address that a node which starts there advertises instead of its own."""
+    """By host: the client address that a node which starts there, with `join`, advertises instead of its own."""
     addresses = {}
 
     def configure(host, **settings):
         config = host_config(host, **settings)
-        return replace(config, client_advertise=addresses.get(host, config.client_advertise))
+        return replace(config, join=True, client_advertise=addresses.get(host, config.client_advertise))
 
     monkeypatch.setattr(etcd_member_cluster, "host_config", configure)
     return addresses
@@ -419,7 +419,7 @@ def test_rejected_copy_exits_and_names_the_original(host):
 
 def test_rejected_copy_is_no_removal_of_the_member_at_its_address():
     address = MEMBERS[2].raft_addr
-    leader, configuration = reject_copy(address)
+    _, configuration = reject_copy(address)
     assert was_removed(4, configuration)
-    assert _find_removal(leader.handler._state.core, address) is None
+    assert _find_removal(configuration, address) is None
     assert _find_last_change(configuration, address) is None

@@ -102,7 +102,7 @@ class EtcdMemberCluster(SteppedCluster):
             self.advance(100)
         return value
 
-    def start(self, host):
+    def start(self, host, node_id=0, *, learner=False):
         """Start a node in place of any other on this host, with the record that its bootstrap would write."""
         if host in self.node_by_host:
             self.down.add(self.node_by_host[host].node_id)
@@ -110,7 +110,8 @@ class EtcdMemberCluster(SteppedCluster):
         reservation = find_reservation(self.configuration, config.raft_address)
         rows = (EtcdMember(reservation.member_id),) if reservation else ()
         packed = pack_bootstrap_configuration(members, rows_with_several_urls(self.configuration), rows)
-        node = HostNode(self, config, next(self._node_ids), BootstrapRecord(CLUSTER_ID, members[0].node_id, packed, 1))
+        record = BootstrapRecord(CLUSTER_ID, members[0].node_id, packed, 1, learner)
+        node = HostNode(self, config, node_id or next(self._node_ids), record)
         self.nodes[node.node_id] = self.node_by_host[host] = node
         return node
 

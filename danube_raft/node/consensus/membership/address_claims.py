@@ -1,8 +1,11 @@
 """Decides whether a joining node succeeds the member that has its client address, or has only copied that address.
 
-Invariant: a node replaces a member by its client address only if that member, the *owner*, alone has the address, and
-no member with the address has responded since the node first asked to join. One response refutes the claim permanently.
+Invariant: a node replaces a member by its client address only if it joins on its own through `join`, that member, the
+*owner*, alone has the address, and no member with the address has responded since the node first asked to join. One
+response refutes the claim permanently.
 
+- A node without `join` refutes its own claim in its Join. So does `members add` with `--learner`, or with `--replace`
+  of another member. A plain `members add` waits for the owner to respond, and is otherwise rejected.
 - A message that arrives just after the first Join proves nothing, because a pod can return faster than its
   predecessor's last message. The owner must reply to a query, or send a message an election timeout later.
 - Every node that receives a Join collects this evidence, because it may be the next leader.
@@ -40,6 +43,12 @@ REFUTED = "refuted"
 def find_owners(members: Iterable[Member], client_address: str) -> list[Member]:
     """Return the members that have this client address, except those whose removal has started."""
     return [member for member in find_by_client_address(members, client_address) if member.kind != LEAVING]
+
+
+def find_other_owners(members: Iterable[Member], node: Member) -> list[Member]:
+    """Return the members that have the client address of `node`, and another Raft address."""
+    owners = find_owners(members, node.client_addr)
+    return [owner for owner in owners if not is_same_address(owner.raft_addr, node.raft_addr)]
 
 
 def build_refutation(node_id: int) -> MemberChangeRecord:
@@ -86,20 +95,32 @@ class AddressClaims:
 
     def examine(self, members: Iterable[Member], node_id: int, join: peer.Join, now: int) -> None:
         """Query the owners of a joining node's client address, and record whether one of them has responded."""
+        claim = self._track(node_id, now)
+        if not claim.is_refuted:
+            owners = find_owners(members, join.client_addr)
+            has_responded = any(self._has_responded(owner, join, claim.first_join_at, now) for owner in owners)
+            claim.is_refuted = has_responded or join.has_owner_responded or join.keeps_owner
+
+    def refute(self, node_id: int, now: int) -> None:
+        """Record that a node must not replace the owner of its client address, even if the owner stays silent."""
+        self._track(node_id, now).is_refuted = True
+
+    def has_owner_timed_out(self, node_id: int, owner: Member, now: int) -> bool:
+        """Whether the owner has been silent for an election timeout, and has had that long to reply to a query."""
+        waited_ms = now - self._track(node_id, now).first_join_at
+        return waited_ms >= self._election_min_ms and self._nodes.is_silent(owner.node_id, now)
+
+    def is_refuted(self, node_id: int) -> bool:
+        """Whether this process has evidence against the node's claim."""
+        claim = self._claims.get(node_id)
+        return claim is not None and claim.is_refuted
+
+    def _track(self, node_id: int, now: int) -> _Claim:
         claim = self._claims.pop(node_id, None) or _Claim(now)
         self._claims[node_id] = claim
         if len(self._claims) > MAX_CLAIMS:
             del self._claims[next(iter(self._claims))]
-
-        if not claim.is_refuted:
-            owners = find_owners(members, join.client_addr)
-            has_responded = any(self._has_responded(owner, join, claim.first_join_at, now) for owner in owners)
-            claim.is_refuted = has_responded or join.has_owner_responded
-
-    def is_refuted(self, node_id: int) -> bool:
-        """Whether this process has seen an owner respond since the node's first Join."""
-        claim = self._claims.get(node_id)
-        return claim is not None and claim.is_refuted
+        return claim
 
     def _has_responded(self, owner: Member, join: peer.Join, first_join_at: int, now: int) -> bool:
         if owner.node_id == self._node_id:
@@ -124,6 +145,8 @@ class OwnAddressClaim:
         self._max_shown_ms = MAX_SHOWN_ELECTION_TIMEOUTS * state.config.election_min_ms
         self._claims = AddressClaims(state, nodes, queries)
         self._expires_at = NEVER
+        # With a cluster key, no leader replaces an owner, and a refutation would let a plain `members add` pass.
+        self._keeps_owner = not state.config.join and state.boot.keys is None
 
     def build_join(self, core: Core, configurations: Sequence[Configuration], join: peer.Join, now: int) -> peer.Join:
         """Add the evidence to a Join. The leader may have any of these configurations."""
@@ -133,7 +156,8 @@ class OwnAddressClaim:
             return join
 
         self._claims.examine(owners, self._identity.node_id, join, now)
-        join = join._replace(has_owner_responded=self._claims.is_refuted(self._identity.node_id))
+        has_owner_responded = self._claims.is_refuted(self._identity.node_id)
+        join = join._replace(has_owner_responded=has_owner_responded, keeps_owner=self._keeps_owner)
 
         # A leader that keeps a caught-up node waiting hears from an owner that this node cannot reach.
         is_caught_up = 0 < core.log.leader_commit_index <= core.commit_index

@@ -9,8 +9,8 @@
   its new URL and moves once it receives its own reply, so an update that precedes the new listener interrupts nothing.
 - Members with several peer URLs are always queried, so that the links use a URL that works (`routes.py`).
 - A node that advertises a wildcard or port 0 must be the only member. It exits otherwise, and admits no other node.
-- A removed node learns of its removal from its own log or from another node, and exits. With an etcd port, it first
-  leaves time for the response to a MemberRemove that it has served itself, as etcd does.
+- A removed node learns of its removal from its own log or from another node, and exits. It first leaves time for the
+  response to a removal that it has served itself, as etcd does.
 - If this node is no longer a member but its address belongs to another ID, an empty data directory temporarily
   replaced this one, for example because a volume was mounted late. The node then restarts under a new ID.
 - Seeds that are not members are queried for as long as the node runs, because they may belong to another cluster. A
@@ -521,8 +521,9 @@ class Discovery(Collaborator):
         try:
             self._raise_if_removed(core)
         except RemovedFromCluster:
-            self._exit_at = min(self._exit_at, now + REMOVAL_EXIT_DELAY_MS)
-            if not self._config.etcd_listen or now >= self._exit_at:
+            delay_ms = REMOVAL_EXIT_DELAY_MS if self._config.etcd_listen else 0
+            self._exit_at = min(self._exit_at, max(now + delay_ms, self._state.awaits_member_change_until))
+            if now >= self._exit_at:
                 raise
             return True
         self._exit_at = NEVER

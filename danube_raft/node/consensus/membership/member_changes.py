@@ -63,6 +63,8 @@ LEADER_NOT_READY_MESSAGE = (
 LEADER_LEAVING_MESSAGE = "the change was not started: the leader is transferring leadership; retry shortly"
 REPLACED_BY = "replaced by node "
 """Starts the reason of a removal that has a successor. It is stored in the history and read back: never reword it."""
+KNOWN_AS = "; it was known as "
+"""Precedes the client address or etcd member ID that identified a removed member. It is read back: never reword it."""
 
 log = logging.getLogger("danube_raft.members")
 
@@ -109,9 +111,11 @@ class MemberChanges(Collaborator):
         self._queries = queries
         self._boots = boots
         self._id_claims = IdClaims(nodes, state.config.election_min_ms)
-        self._address_claims = AddressClaims(state, nodes, queries)
+        self.address_claims = AddressClaims(state, nodes, queries)
         self.invited_addresses: dict[int, str] = {}
         """The nodes that an admin has added since this process started: the Raft address by node ID."""
+        self.invited_learner_ids: set[int] = set()
+        """The nodes that an admin has added as learners. A node that was already joining asks to be a voter."""
         self.joining_nodes: dict[int, JoiningNode] = {}
         self._catch_up_check_at = NEVER
 
@@ -132,7 +136,7 @@ class MemberChanges(Collaborator):
         self._state.housekeeping_due_at = now
         join = join._replace(client_addr=join.client_addr or join.shared_client_addr)
         if not is_member:
-            self._address_claims.examine(core.configuration.members, header.sender, join, now)
+            self.address_claims.examine(core.configuration.members, header.sender, join, now)
         if not is_member and not self._has_cluster_key:
             self._id_claims.on_join(core.configuration, header.sender, join, now)
         if not is_member or self._admit_member_join(core, incoming, join, now):
@@ -240,7 +244,7 @@ class MemberChanges(Collaborator):
                     core.set_joining(node_id, now, is_joining=False)
                 continue
 
-            self._address_claims.examine(core.configuration.members, node_id, node.join, now)
+            self.address_claims.examine(core.configuration.members, node_id, node.join, now)
             self._store_refutation(core, node_id, now)
             if replaced_member := self._find_live_replaced_member(core, node, now):
                 if now - node.first_join_at > ADDRESS_CONFLICT_GRACE_MS:
@@ -277,7 +281,7 @@ class MemberChanges(Collaborator):
         The node must then catch up with that entry, so a pod that has exited is not added after its successor.
         """
         is_stored = address_claims.has_stored_refutation(core.configuration, node_id)
-        if self._address_claims.is_refuted(node_id) and not is_stored:
+        if self.address_claims.is_refuted(node_id) and not is_stored:
             refutation = address_claims.build_refutation(node_id)
             with suppress(MembersChanging, NoLeader):  # the next check will retry
                 self.start_change(core, core.configuration.members, [refutation], force=True, now=now)
@@ -297,13 +301,16 @@ class MemberChanges(Collaborator):
         return None
 
     def _may_replace_owner(self, core: Core, node: JoiningNode) -> bool:
-        node_id = node.member.node_id
-        if self._has_cluster_key and node_id not in self.invited_addresses:
-            return False
+        if self._has_cluster_key:
+            return False  # no node joins on its own
         if find_reservation(core.configuration, node.member.raft_addr):
             return False  # it must take the member ID that `etcdctl member add` has returned
+        return not self.is_claim_refuted(core, node.member.node_id)
+
+    def is_claim_refuted(self, core: Core, node_id: int) -> bool:
+        """Whether this or an earlier leader has found that the node must keep the owner of its client address."""
         is_stored = address_claims.has_stored_refutation(core.configuration, node_id)
-        return not (is_stored or self._address_claims.is_refuted(node_id))
+        return is_stored or self.address_claims.is_refuted(node_id)
 
     def _find_live_replaced_member(self, core: Core, node: JoiningNode, now: int) -> Member | None:
         """Return a member that the joining node would replace but that still responds."""
@@ -313,7 +320,8 @@ class MemberChanges(Collaborator):
     def _add_to_configuration(self, core: Core, node: JoiningNode, now: int) -> None:
         """Add a caught-up node to the configuration, in place of any members that it replaces."""
         has_had_time_to_query = node.last_join_at - node.first_join_at >= self._config.election_min_ms
-        if self._find_replaced_owner(core, node) and not has_had_time_to_query:
+        owner = self._find_replaced_owner(core, node)
+        if owner and not has_had_time_to_query:
             return  # the owner may still respond to the node, if not to this leader
 
         new_member = node.member
@@ -324,6 +332,8 @@ class MemberChanges(Collaborator):
             new_member = new_member._replace(kind=replaced_members[0].kind)
         elif reservation := find_reservation(core.configuration, new_member.raft_addr):
             new_member = new_member._replace(kind=LEARNER if reservation.joins_as_learner else VOTER)
+        elif new_member.node_id in self.invited_learner_ids:
+            new_member = new_member._replace(kind=LEARNER)
 
         rows = None
         if etcd_members.can_store_rows(core.configuration, self._state.feature_level):
@@ -331,8 +341,9 @@ class MemberChanges(Collaborator):
         members = tuple([member for member in core.configuration.members if member not in replaced_members])
 
         reason = f"in place of node {replaced_members[0].node_id}" if replaced_members else "it joined"
+        removal_reason = f"{REPLACED_BY}{new_member.node_id}"
         change_records = [
-            MemberChangeRecord(0, "removed", member.node_id, member.raft_addr, f"{REPLACED_BY}{new_member.node_id}")
+            build_removal(member, removal_reason, alias=member.client_addr if member == owner else "")
             for member in replaced_members
         ]
         change_records.append(MemberChangeRecord(0, "added", new_member.node_id, new_member.raft_addr, reason))
@@ -397,7 +408,7 @@ class MemberChanges(Collaborator):
         `rows` replaces the table of etcd's members. In either case, the rows of former members are dropped.
         """
         if not force:
-            self._check_quorum_reachable(core, members, now)
+            self.check_quorum_reachable(core, members, now)
 
         wall_ms = self._state.wall_clock_ms()
         change_records = [change._replace(wall_ms=wall_ms) for change in change_records]
@@ -435,7 +446,7 @@ class MemberChanges(Collaborator):
             and core.disk.is_peer_stalled(progress.disk_latency_ms, now)
         )
 
-    def _check_quorum_reachable(self, core: Core, members: tuple[Member, ...], now: int) -> None:
+    def check_quorum_reachable(self, core: Core, members: tuple[Member, ...], now: int) -> None:
         """Reject a change after which the reachable voters would not form a quorum."""
         voters = [member for member in members if member.kind == VOTER]
         if not voters:
@@ -471,6 +482,12 @@ class MemberChanges(Collaborator):
         if core.leadership.is_awaiting_first_acks(now) and core.leadership.match_indexes.get(node_id) == 0:
             return False
         return self._nodes.is_reachable(node_id, now)
+
+
+def build_removal(member: Member, reason: str, alias: str) -> MemberChangeRecord:
+    """Return the record of a removal. A repeated request finds it by the node ID, the Raft address or `alias`."""
+    suffix = f"{KNOWN_AS}{alias}" if alias else ""
+    return MemberChangeRecord(0, "removed", member.node_id, member.raft_addr, reason + suffix)
 
 
 def _rejection_error(rejection: Rejection) -> DanubeRaftError:

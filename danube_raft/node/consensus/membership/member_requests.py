@@ -6,6 +6,9 @@ reports completion.
 
 A request that is rejected has had no effect. Neither has an `add` whose reply has no node ID.
 
+A request changes only the members that it names, by node ID or Raft address, or else by an *alias*: a client address,
+or a member ID as `etcdctl` prints it. The history records the alias of a removal, so that a repeated request finds it.
+
 A replacement adds the new member and then removes the old member. The membership history distinguishes a repeated
 replacement from a request that names the wrong node.
 """
@@ -30,7 +33,11 @@ from danube_raft.errors import (
 from danube_raft.node.boot import pack_bootstrap_configuration
 from danube_raft.node.client_addresses import find_by_client_address
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
-from danube_raft.node.consensus.membership.address_claims import list_membership_changes
+from danube_raft.node.consensus.membership.address_claims import (
+    find_other_owners,
+    find_owners,
+    list_membership_changes,
+)
 from danube_raft.node.consensus.membership.etcd_member_requests import (
     WAITING_FOR_CATCH_UP_MESSAGE,
     WAITING_FOR_COMMIT_MESSAGE,
@@ -38,12 +45,15 @@ from danube_raft.node.consensus.membership.etcd_member_requests import (
     build_progress,
     check_leader_is_connectable,
 )
+from danube_raft.node.consensus.membership.etcd_members import member_row
 from danube_raft.node.consensus.membership.id_claims import is_copy_rejection
 from danube_raft.node.consensus.membership.member_changes import (
+    KNOWN_AS,
     LEADER_LEAVING_MESSAGE,
     LEADER_NOT_READY_MESSAGE,
     REPLACED_BY,
     MemberChanges,
+    build_removal,
 )
 from danube_raft.node.consensus.peers.address_queries import AddressQueries, QueryResult
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes, was_removed
@@ -64,6 +74,7 @@ from danube_raft.wire.entry import (
     LEARNER,
     LEAVING,
     VOTER,
+    Configuration,
     Member,
     MemberChangeRecord,
 )
@@ -127,6 +138,8 @@ class MemberRequests(Collaborator):
         self, core: Core, op: ChangeMembersOp | ChangeEtcdMembersOp, now: int
     ) -> MemberChangeProgress:
         if core.role != "leader":
+            if isinstance(op, ChangeMembersOp) and (progress := self._report_own_removal(core, op)):
+                return progress
             raise NoLeader("no leader is known; try again shortly")
         if isinstance(op, ChangeEtcdMembersOp):
             outcome = self._etcd_member_requests.serve(core, op, now)
@@ -139,8 +152,24 @@ class MemberRequests(Collaborator):
             return self._transfer_leadership(core, op.node, now)
         return self._change_member(core, op.action, op.node, force=op.force, now=now)
 
+    def _report_own_removal(self, core: Core, op: ChangeMembersOp) -> MemberChangeProgress | None:
+        """Return the progress of a request that has removed this node, whose client may know no other node."""
+        # A removed node may never receive the entry, and then learns of its removal from another node.
+        _, configuration = max(core.membership.committed, self._nodes.remote_configuration)
+        node_id = self._state.identity.node_id
+        removal = _find_removal(configuration, op.node if op.action == "remove" else op.replace)
+        if removal is None or removal.node_id != node_id or configuration.member(node_id):
+            return None
+
+        member = next((member for member in configuration.members if _has_id_or_raft_address(member, op.node)), None)
+        if op.action == "remove":
+            return None if member else build_progress(node_id, removal.raft_addr, "")
+        if member is None or (member.kind == LEARNER) != op.learner:
+            return None
+        return build_progress(member.node_id, member.raft_addr, "") | {"kind": member.kind}
+
     def _find_member(self, core: Core, node: str, successor: Member | None = None) -> Member | None:
-        """Return the member with this node ID, Raft address or client address. Raises InvalidArgument if ambiguous.
+        """Return the member with this node ID, Raft address or alias. Raises InvalidArgument if ambiguous.
 
         `successor` is the member that replaces `node`, whose client address it may have taken over.
         """
@@ -148,7 +177,10 @@ class MemberRequests(Collaborator):
         if named_member := next((member for member in members if _has_id_or_raft_address(member, node)), None):
             return named_member
 
-        candidates = [member for member in find_by_client_address(members, node) if member != successor]
+        if _find_removal_by_id_or_raft_address(core.configuration, node):
+            return None  # a repeated removal must not go on to a member that has this name as an alias
+
+        candidates = [member for member in members if member != successor and _has_alias(core, member, node)]
         if len(candidates) > 1:
             names = ", ".join(f"{member.raft_addr} (node {member.node_id})" for member in candidates)
             raise InvalidArgument(
@@ -157,15 +189,16 @@ class MemberRequests(Collaborator):
         return next(iter(candidates), None)
 
     def _change_member(
-        self, core: Core, action: str, node: str, *, force: bool, now: int, reason: str = "by an operator"
+        self, core: Core, action: str, node: str, *, force: bool, now: int, successor: Member | None = None
     ) -> MemberChangeProgress:
-        """Remove, promote or demote a member."""
+        """Remove, promote or demote a member. `successor` is the member that replaces a removed member."""
+        reason = f"{REPLACED_BY}{successor.node_id}" if successor else "by an operator"
         wait_reason = WAITING_FOR_COMMIT_MESSAGE if core.membership.is_changing else ""
-        member = self._find_member(core, node)
+        member = self._find_member(core, node, successor)
         if member is None:
             if action == "remove" and (reservation := find_reservation(core.configuration, node)):
                 return self._etcd_member_requests.remove_reservation(core, reservation, now)
-            removal_record = _find_removal(core, node)
+            removal_record = _find_removal(core.configuration, node)
             if action == "remove" and removal_record is not None:
                 return build_progress(removal_record.node_id, removal_record.raft_addr, wait_reason)
             raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=node))
@@ -180,7 +213,9 @@ class MemberRequests(Collaborator):
         new_members = [other_member for other_member in core.configuration.members if other_member != member]
         if target_member_kind is not None:
             new_members.append(member._replace(kind=target_member_kind))
-        change = MemberChangeRecord(0, _PAST_TENSE_BY_ACTION[action], member.node_id, member.raft_addr, reason)
+            change = MemberChangeRecord(0, f"{action}d", member.node_id, member.raft_addr, reason)
+        else:
+            change = build_removal(member, reason, alias="" if _has_id_or_raft_address(member, node) else node)
         self._member_changes.start_change(core, tuple(new_members), [change], force=force, now=now)
         return build_progress(member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE)
 
@@ -219,15 +254,37 @@ class MemberRequests(Collaborator):
         member = self._find_member(core, op.node)
         if op.replace:
             self._check_replacement(core, member, op.replace)
+        if op.learner:
+            self._check_learner(core, member, op, now)
         if member is not None:
             return self._finish_adding_member(core, member, op, now)
-        return self._invite_node(core, op.node, as_learner=op.learner, now=now)
+        return self._invite_node(core, op, now)
 
-    def _invite_node(self, core: Core, address: str, *, as_learner: bool, now: int) -> MemberChangeProgress:
-        """Invite the node at `address`, and report its progress."""
+    def _check_learner(self, core: Core, member: Member | None, op: ChangeMembersOp, now: int) -> None:
+        """Reject a request for a learner that would end with a voter, or that could not remove the replaced member."""
+        if member is not None and member.kind == VOTER:
+            raise Rejected(
+                f"cannot add {op.node} as a learner, because it is a voter. "
+                f"To make it a learner, run `danube-raft members demote {member.raft_addr}`"
+            )
+        reservation = find_reservation(core.configuration, op.node)
+        if reservation and not reservation.joins_as_learner:
+            raise Rejected(
+                f"cannot add {op.node} as a learner, because `etcdctl member add` has reserved it for a voter. "
+                f"To cancel the reservation, run `danube-raft members remove {op.node}`"
+            )
+        old_member = self._find_member(core, op.replace)
+        if member is None and old_member is not None and not op.force:
+            remaining_members = tuple(other for other in core.configuration.members if other != old_member)
+            self._member_changes.check_quorum_reachable(core, remaining_members, now)
+
+    def _invite_node(self, core: Core, op: ChangeMembersOp, now: int) -> MemberChangeProgress:
+        """Invite the node at the requested address, and report its progress."""
+        address = op.node
         joining_nodes = self._member_changes.joining_nodes.values()
         node = next((each for each in joining_nodes if _has_id_or_raft_address(each.member, address)), None)
         if node is not None:
+            self._apply_options(core, node.member, op, now)
             node_id = node.member.node_id
             lag_entries = core.log.last_index - core.leadership.match_indexes.get(node_id, 0)
             wait_reason = node.blocked_reason or "catching up"
@@ -248,27 +305,58 @@ class MemberRequests(Collaborator):
         new_node_info = self._validate_new_node(address, results.pop(address))
         self._check_seeds(new_node_info, results)
 
-        self._member_changes.invited_addresses[new_node_info.node_id] = address
-        if new_node_info.cluster_id != self._state.identity.cluster_id:
+        kind = LEARNER if op.learner else VOTER
+        new_member = Member(new_node_info.node_id, kind, new_node_info.raft_addr, new_node_info.client_addr)
+        has_cluster = new_node_info.cluster_id == self._state.identity.cluster_id
+        joins_on_its_own = has_cluster and self._state.boot.keys is None
+        is_plain_add = not (op.learner or op.replace or joins_on_its_own)
+        if is_plain_add and (owner := self._await_owner(core, new_member, now)):
+            return build_progress(0, address, f"waiting for {owner.raft_addr}, which has the same client address")
+
+        self._member_changes.invited_addresses[new_member.node_id] = address
+        self._apply_options(core, new_member, op, now)
+        if not has_cluster:
             configuration = pack_bootstrap_configuration(
                 core.configuration.members,
                 rows_with_several_urls(core.configuration),
                 origin=core.configuration.keep_only_origin(),
             )
-            invitation = peer.Invite(self._state.identity.cluster_id, configuration, LEARNER if as_learner else VOTER)
+            invitation = peer.Invite(self._state.identity.cluster_id, configuration, kind)
             self._queries.send(address, new_node_info.node_id, invitation)
-        return build_progress(new_node_info.node_id, address, self._describe_join_wait(core, new_node_info, now))
+        return build_progress(new_member.node_id, address, WAITING_FOR_JOIN_MESSAGE)
 
-    def _describe_join_wait(self, core: Core, new_node: peer.NodeInfo, now: int) -> str:
-        """Say that an invited node has yet to join, or that it cannot because it advertises a running member."""
-        for member in core.configuration.members:
-            is_copied = member.node_id != new_node.node_id and is_same_address(member.raft_addr, new_node.raft_addr)
-            if is_copied and self._nodes.is_reachable(member.node_id, now):
-                return (
-                    f"it advertises {new_node.raft_addr}, the address of the running member {member.node_id}: "
-                    "set raft_advertise to the new node's own address, and restart it"
-                )
-        return WAITING_FOR_JOIN_MESSAGE
+    def _await_owner(self, core: Core, node: Member, now: int) -> Member | None:
+        """Return the only member with the node's client address until it responds. Raises Rejected if it does not.
+
+        The node may be meant to succeed that member, which would otherwise remain as a voter that never returns.
+        """
+        owners = find_owners(core.configuration.members, node.client_addr)
+        if len(owners) != 1:
+            return None
+        claims = self._member_changes.address_claims
+        claims.examine(owners, node.node_id, peer.Join(node.kind, node.raft_addr, node.client_addr, ()), now)
+        if self._member_changes.is_claim_refuted(core, node.node_id):
+            return None
+
+        (owner,) = owners
+        if claims.has_owner_timed_out(node.node_id, owner, now):
+            raise Rejected(
+                f"cannot add {node.raft_addr}: its client address {node.client_addr} duplicates that of the member "
+                f"{owner.raft_addr} (node {owner.node_id}), which does not respond. To replace that member, pass "
+                f"`--replace {owner.raft_addr}`. Otherwise correct the new node's client_advertise, or start the member"
+            )
+        return owner
+
+    def _apply_options(self, core: Core, node: Member, op: ChangeMembersOp, now: int) -> None:
+        """Make `learner` and `replace` decide the kind of a joining node, and which member it replaces."""
+        if op.learner:
+            self._member_changes.invited_learner_ids.add(node.node_id)
+
+        # The successor of an owner inherits its kind, so a learner does not succeed even the named member that way.
+        named_member = None if op.learner else self._find_member(core, op.replace)
+        owners = find_other_owners(core.configuration.members, node)
+        if (op.learner or op.replace) and any(owner != named_member for owner in owners):
+            self._member_changes.address_claims.refute(node.node_id, now)
 
     def _handle_unresponsive_address(self, core: Core, address: str) -> MemberChangeProgress:
         """The reply for a silent address. An invited node is silent while it starts its processes, and then joins."""
@@ -281,18 +369,17 @@ class MemberRequests(Collaborator):
         """Reject a replacement that would only add or only remove a member, unless its other half is complete."""
         old_member = self._find_member(core, member_to_replace, new_member)
         if old_member is None:
-            removal = _find_removal(core, member_to_replace)
-            # The history has no client addresses, so it cannot confirm a request that names the old member by one.
-            is_repeated_request = new_member is not None and _is_latest_successor(core, new_member)
-            if removal is None and not is_repeated_request:
-                if new_member is not None and find_by_client_address([new_member], member_to_replace):
-                    raise InvalidArgument(
-                        f"{member_to_replace} is the client address of {new_member.raft_addr} itself. To replace the "
-                        f"node at that address, use `--replace {new_member.raft_addr}`"
-                    )
+            removal = _find_removal(core.configuration, member_to_replace)
+            if new_member and _has_alias(core, new_member, member_to_replace) and removal is None:
+                raise InvalidArgument(
+                    f"{member_to_replace} names {new_member.raft_addr} itself. To replace the node at that address, "
+                    f"use `--replace {new_member.raft_addr}`"
+                )
+            if removal is None:
                 raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=member_to_replace))
-            if new_member is None and removal and removal.reason.startswith(REPLACED_BY):
-                raise MemberNotFound(f"{member_to_replace} is not a member: it was already {removal.reason}")
+            if new_member is None and removal.reason.startswith(REPLACED_BY):
+                # Clients take MemberNotFound to mean that nothing has changed, but the new node may be joining by now.
+                raise Rejected(f"{member_to_replace} is not a member: it was already {removal.reason}")
         elif new_member and new_member != old_member and not _may_be_successor(core, new_member, old_member):
             raise MemberExists(
                 f"{new_member.raft_addr} cannot replace {member_to_replace} because it is not a newer member: check "
@@ -308,10 +395,12 @@ class MemberRequests(Collaborator):
             if result is None or result.info is None:
                 return build_progress(0, member.raft_addr, WAITING_FOR_RESPONSE_MESSAGE)
             if result.info.node_id != member.node_id:
-                return self._invite_node(core, member.raft_addr, as_learner=member.kind == LEARNER, now=now)
+                name = member.raft_addr
+                op = ChangeMembersOp(action="add", node=name, learner=member.kind == LEARNER, replace=name)
+                return self._invite_node(core, op, now)
         if not self._nodes.is_reachable(member.node_id, now):  # it has stopped since its reply
             return build_progress(0, member.raft_addr, WAITING_FOR_RESPONSE_MESSAGE)
-        if _find_removal(core, member_to_replace) is None:
+        if _find_removal(core.configuration, member_to_replace) is None:
             raise InvalidArgument(
                 f"{member.raft_addr} (node {member.node_id}) is running and cannot replace itself. A node that starts "
                 "at that address with an empty disk replaces the member automatically"
@@ -339,8 +428,7 @@ class MemberRequests(Collaborator):
         if member.kind == LEARNER and not op.learner:
             return self._change_member(core, "promote", op.node, force=op.force, now=now)
         if old_member is not None:
-            reason = f"{REPLACED_BY}{member.node_id}"
-            return self._change_member(core, "remove", str(old_member.node_id), force=op.force, now=now, reason=reason)
+            return self._change_member(core, "remove", op.replace, force=op.force, now=now, successor=member)
         return build_progress(member.node_id, member.raft_addr, "") | {"kind": member.kind}
 
     def _validate_new_node(self, address: str, result: QueryResult) -> peer.NodeInfo:
@@ -355,6 +443,11 @@ class MemberRequests(Collaborator):
             raise MemberExists(
                 f"{address} (node {info.node_id}) belongs to another cluster ({info.cluster_id}): "
                 "move its data directory away, restart it with this cluster's addresses in seed_nodes, then add it"
+            )
+        if not is_same_address(info.raft_addr, address):
+            raise InvalidArgument(
+                f"cannot add the node at {address}, because it advertises {info.raft_addr}. If that is its own "
+                "address, add it under that address. Otherwise set raft_advertise to its own address, and restart it"
             )
         return info
 
@@ -387,28 +480,19 @@ def _parse_request(request: WireArray) -> Operation[Any]:
     return op
 
 
-_PAST_TENSE_BY_ACTION = {"remove": "removed", "promote": "promoted", "demote": "demoted"}
+def _find_removal(configuration: Configuration, node: str) -> MemberChangeRecord | None:
+    """Return the latest recorded removal of a member with this Raft address or node ID, or else under this alias."""
+    changes = [change for change in reversed(configuration.history) if KNOWN_AS in change.reason]
+    removals_under_alias = (each for each in changes if is_same_address(each.reason.partition(KNOWN_AS)[2], node))
+    return _find_removal_by_id_or_raft_address(configuration, node) or next(removals_under_alias, None)
 
 
-def _find_removal(core: Core, node: str) -> MemberChangeRecord | None:
-    """Return the latest recorded removal of a member with this Raft address or node ID."""
-    for change in reversed(core.configuration.history):
+def _find_removal_by_id_or_raft_address(configuration: Configuration, node: str) -> MemberChangeRecord | None:
+    for change in reversed(configuration.history):
         names = (normalize_address(change.raft_addr), str(change.node_id))
         if change.action == "removed" and normalize_address(node) in names and not is_copy_rejection(change):
             return change
     return None
-
-
-def _is_latest_successor(core: Core, member: Member) -> bool:
-    """Whether the latest change has completed the replacement of a member at another Raft address by `member`."""
-    changes = list_membership_changes(core.configuration.history)
-    # An automatic replacement records the removal first.
-    if changes and (changes[-1].action, changes[-1].node_id) == ("added", member.node_id):
-        changes = changes[:-1]
-    return any(
-        change.reason == f"{REPLACED_BY}{member.node_id}" and not is_same_address(change.raft_addr, member.raft_addr)
-        for change in changes[-1:]
-    )
 
 
 def _may_be_successor(core: Core, new_member: Member, old_member: Member) -> bool:
@@ -421,6 +505,11 @@ def _may_be_successor(core: Core, new_member: Member, old_member: Member) -> boo
         if change.node_id == old_member.node_id and change.action == "added":
             break
     return False
+
+
+def _has_alias(core: Core, member: Member, text: str) -> bool:
+    member_id = member_row(core.configuration, member.node_id).member_id
+    return text == f"{member_id:x}" or bool(find_by_client_address([member], text))
 
 
 def _has_id_or_raft_address(member: Member, text: str) -> bool:
