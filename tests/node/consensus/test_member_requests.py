@@ -210,7 +210,7 @@ def draw_name(rng, cluster, host):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", series(6, long=200))
+@pytest.mark.parametrize("seed", series(10, long=200))
 def test_random_requests_change_only_what_they_name(monkeypatch, seed):
     rng = random.Random(seed)
     cluster = Cluster(monkeypatch, 4)

@@ -273,7 +273,7 @@ class MemberRequests(Collaborator):
                 f"cannot add {op.node} as a learner, because `etcdctl member add` has reserved it for a voter. "
                 f"To cancel the reservation, run `danube-raft members remove {op.node}`"
             )
-        old_member = self._find_member(core, op.replace)
+        old_member = self._find_member(core, op.replace, member)
         if member is None and old_member is not None and not op.force:
             remaining_members = tuple(other for other in core.configuration.members if other != old_member)
             self._member_changes.check_quorum_reachable(core, remaining_members, now)
