@@ -66,6 +66,8 @@ def _owner(name):
 def _is_compatible(property_name, old_value, new_value):
     if old_value == new_value:
         return True
+    if (property_name, old_value, new_value) == ("type", "integer", "text"):
+        return True  # the argument accepts further notations
     if property_name in _BOUNDS:
         return new_value is None or (old_value is not None and (new_value - old_value) * _BOUNDS[property_name] > 0)
     return isinstance(old_value, list) and isinstance(new_value, list) and set(old_value) <= set(new_value)
