@@ -52,7 +52,11 @@ DEPLOYMENT = ROOT / "docs/operate/deploy.md"
 TUTORIAL = ROOT / "docs/start/tutorial.md"
 TUTORIALS = [README, TUTORIAL]
 DOCS = sorted(set(ROOT.glob("docs/**/*.md")) - set(TUTORIALS))
-PAGES = [*TUTORIALS, *DOCS, ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", ROOT / "clients/rust/README.md"]
+PAGES = [
+    *TUTORIALS,
+    *DOCS,
+    *(ROOT / name for name in ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "clients/rust/README.md")),
+]
 HANDWRITTEN = [page for page in PAGES if not page.read_text().startswith("<!-- Generated")]
 MAX_README_LINES = 200
 BOOTSTRAP_TIMEOUT_S = 60.0
