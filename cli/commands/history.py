@@ -16,7 +16,9 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
 
 import typer
 
+from ..audit_records import AUDIT_HEADERS, MAX_LOOKUP_EVENTS, audit_to_json, format_audit_cells, read_audit_records
 from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency
+from ..key_history import retained_changes
 from ..options import (
     KeyOrPrefix,
     KeysOnlyOption,
@@ -37,8 +39,6 @@ from ..output import (
     print_line,
     show_json,
 )
-from .audit_records import AUDIT_HEADERS, MAX_LOOKUP_EVENTS, audit_to_json, format_audit_cells, read_audit_records
-from .key_history import retained_changes
 from .watch import print_event
 
 if TYPE_CHECKING:

@@ -16,9 +16,9 @@ from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.sync.watch import Watch
 from danube_raft.errors import Compacted, DanubeRaftError, NoConnection, NoLeader, Overloaded, Timeout
 
+from ..audit_records import MAX_LOOKUP_EVENTS, read_audit_records
+from ..key_history import compaction_revision
 from ..output import warn
-from .audit_records import MAX_LOOKUP_EVENTS, read_audit_records
-from .key_history import compaction_revision
 from .watch_events import POLL_INTERVAL_MS, is_stdout_closed
 
 RETRY_PAUSE_S = 0.5

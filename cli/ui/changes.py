@@ -15,8 +15,8 @@ from danube_raft.client.record import AuditRecord, Event
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import Compacted, DanubeRaftError
 
-from ..commands.audit_records import audit_to_json, read_audit_records
-from ..commands.key_history import compaction_revision, retained_changes
+from ..audit_records import audit_to_json, read_audit_records
+from ..key_history import compaction_revision, retained_changes
 from .fields import record_json
 
 MAX_PAST_EVENTS = 100

@@ -26,8 +26,8 @@ from danube_raft.wire.byte_key import key_bytes, to_key
 from danube_raft.wire.limits import MAX_READ_RECORDS
 from danube_raft.wire.lock_keys import ends_with_lease_id
 
-from ..commands.key_history import retained_changes
 from ..diagnostics.space import node_quota_bytes
+from ..key_history import retained_changes
 from ..output import shell_quote
 from ..restore.cluster import RestoreScope, record_to_key_version
 from ..restore.plan import KeyRestore, LeaseRule, RestorePlan, SkipReason, build_plan

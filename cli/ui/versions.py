@@ -20,8 +20,8 @@ from danube_raft.client.record import DELETE, PUT, Record
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import Compacted, InvalidArgument
 
-from ..commands.audit_records import audit_to_json, read_audit_records
-from ..commands.key_history import retained_changes
+from ..audit_records import audit_to_json, read_audit_records
+from ..key_history import retained_changes
 from .fields import key_json, record_json
 from .search import key_contains_text
 

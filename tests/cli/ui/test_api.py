@@ -16,8 +16,8 @@ from danube_raft.errors import Compacted, DanubeRaftError, Timeout
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.wire.arguments import READ_ACCESS, WRITE_ACCESS
-from danube_raft_cli.commands.key_history import retained_changes
 from danube_raft_cli.diagnostics.checks import CheckResult
+from danube_raft_cli.key_history import retained_changes
 from danube_raft_cli.ui import api as api_module
 from danube_raft_cli.ui import search
 from danube_raft_cli.ui.api import UiApi

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
-from ..output import escape_controls
-from ..timestamps import format_time
+from .output import escape_controls
+from .timestamps import format_time
 
 if TYPE_CHECKING:
     from danube_raft.client.record import AuditRecord
