@@ -1,15 +1,15 @@
 """JSON that preserves the digits of numbers: 1.10 does not become 1.1, and 12345e6 does not become 12345000000.0.
 
-`parse_json` parses and `dump_json` serializes. A number that Python would format differently is represented as a
-`NumberLiteral`.
+`parse_input_json` parses what a user supplies: files, stdin and arguments. `parse_json` parses stored values, and
+`dump_json` serializes. A number that Python would format differently is represented as a `NumberLiteral`.
 """
 
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cache
 from typing import Any
 
 
@@ -22,6 +22,10 @@ class NumberLiteral:
 
 class NonFiniteNumberError(ValueError):
     """NaN or Infinity: Python accepts them, JSON does not."""
+
+
+class RepeatedNameError(ValueError):
+    """An object has two members of the same name, so one of them would be lost."""
 
 
 def parse_float_literal(text: str) -> Any:
@@ -38,16 +42,29 @@ def _reject_non_finite(name: str) -> Any:
     raise NonFiniteNumberError(f"JSON does not allow {name}")
 
 
-@cache  # creating a decoder takes longer than decoding a small value
-def _decoder(parse_float: Callable[[str], Any]) -> json.JSONDecoder:
-    return json.JSONDecoder(parse_float=parse_float, parse_int=_parse_integer, parse_constant=_reject_non_finite)
+def _build_object(members: list[tuple[str, Any]]) -> dict[str, Any]:
+    json_object = dict(members)
+    if len(json_object) < len(members):
+        ((name, _),) = Counter(name for name, _ in members).most_common(1)
+        raise RepeatedNameError(f"an object repeats the name {json.dumps(name)}")
+    return json_object
 
 
-def parse_json(text: str | bytes, parse_float: Callable[[str], Any] = parse_float_literal) -> Any:
-    """Parse JSON. Raises ValueError if it is invalid, and RecursionError if it is nested too deeply."""
+_NUMBER_HOOKS: dict[str, Any] = {"parse_int": _parse_integer, "parse_constant": _reject_non_finite}
+# Creating a decoder takes longer than decoding a small value.
+_decode_stored_value = json.JSONDecoder(parse_float=parse_float_literal, **_NUMBER_HOOKS).decode
+
+
+def parse_json(text: str | bytes) -> Any:
+    """Parse a stored value. Raises ValueError if it is invalid, and RecursionError if it is nested too deeply."""
     if isinstance(text, bytes):
         text = text.decode(json.detect_encoding(text))
-    return _decoder(parse_float).decode(text)
+    return _decode_stored_value(text)
+
+
+def parse_input_json(text: str | bytes, parse_float: Callable[[str], Any] = parse_float_literal) -> Any:
+    """Parse a user's input. Raises the errors of `parse_json`, and RepeatedNameError."""
+    return json.loads(text, parse_float=parse_float, object_pairs_hook=_build_object, **_NUMBER_HOOKS)
 
 
 def is_json(raw: bytes) -> bool:

@@ -28,7 +28,7 @@ import typer
 from danube_raft.errors import PermissionDenied
 
 from ..exit_codes import FAILED, NOT_FOUND
-from ..json_text import NonFiniteNumberError, dump_json, is_json, parse_float_literal, parse_json
+from ..json_text import NonFiniteNumberError, RepeatedNameError, dump_json, is_json, parse_float_literal, parse_input_json
 from ..lease_id import resolve_lease_id
 from ..options import (
     ConsistencyOption,
@@ -107,6 +107,8 @@ def encode_value_argument(text: str) -> bytes:
                 "the bytes with --raw, or the text with `put --text`"
             ) from None
         return _QuotedText(encode_json(text))
+    except RepeatedNameError as error:
+        raise typer.BadParameter(f"in VALUE, {error}: keep one, or store the bytes with --raw") from None
     except (ValueError, RecursionError):
         raise typer.BadParameter(
             "VALUE is nested too deeply or contains a number that is too long: to store a string, use `put --text`"
@@ -115,7 +117,7 @@ def encode_value_argument(text: str) -> bytes:
 
 def parse_user_json(text: str | bytes) -> Any:
     """Parse JSON from the user. Raises ValueError, or typer.BadParameter for a number that is out of range."""
-    return parse_json(text, _parse_finite_float)
+    return parse_input_json(text, _parse_finite_float)
 
 
 def encode_json(value: Any) -> bytes:

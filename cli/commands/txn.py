@@ -12,6 +12,7 @@ error can identify the invalid item.
 from __future__ import annotations
 
 import base64
+import re
 from collections.abc import Callable
 from functools import partial
 from itertools import chain
@@ -22,6 +23,7 @@ import typer
 from danube_raft.errors import Rejected
 
 from ..exit_codes import FAILED
+from ..json_text import RepeatedNameError, dump_json
 from ..options import Settings, read_stdin, with_settings
 from ..output import escape_controls, format_key, format_value, key_to_json, record_to_json, show
 from .kv import encode_json, parse_user_json
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
 JsonObject = dict[str, Any]
 _KEY_FIELDS = ("key", "prefix", "start", "end", "put", "get", "range", "delete", "delete_prefix", "delete_range")
 """The fields of an item whose value is a key or a prefix."""
+_OPERATOR_PATTERN = re.compile(r"[<>=!]{1,3}|\$(eq|ne|[lg]te?)")
+"""The relations, and the spellings of other languages."""
 
 
 class _StepOutput(NamedTuple):
@@ -106,6 +110,8 @@ def parse_txn(text: bytes) -> Txn:
     """Parse a transaction from JSON. Raises typer.BadParameter, which identifies the invalid item."""
     try:
         document = parse_user_json(text)
+    except RepeatedNameError as error:
+        raise typer.BadParameter(f"on stdin, {error}: use each name once, and merge lists of the same name") from None
     except (ValueError, RecursionError) as error:
         raise typer.BadParameter(f"stdin is not valid JSON: {error}") from None
     return _build_txn(document, "on stdin")
@@ -181,12 +187,34 @@ def _parse_conditions(item: JsonObject) -> list[Condition]:
     for field, value in expected_fields.items():
         relation = item.get("relation", transactions.EQUAL)
         if field == "value":
+            if "relation" not in item:
+                _reject_operator_in_value(value)
             value = encode_json(value)
         elif isinstance(value, dict) and len(value) == 1:
             ((relation, value),) = value.items()
         conditions.append(Condition(field, key, value, relation, None if field == transactions.EMPTY else end))
     transactions.check_conditions("this condition", tuple([condition.to_wire(RAW) for condition in conditions]))
     return conditions
+
+
+def _reject_operator_in_value(value: Any) -> None:
+    """A value may be any object, so the form `{"!=": 99}` of the numeric fields would be compared as a literal."""
+    from danube_raft.wire.transactions import RELATIONS
+
+    if not isinstance(value, dict) or not value:
+        return
+    if value.keys() == {"relation", "value"} and _OPERATOR_PATTERN.fullmatch(str(value["relation"])):
+        operator, operand = value["relation"], value["value"]
+    elif all(map(_OPERATOR_PATTERN.fullmatch, value)):
+        operator, operand = next(iter(value.items()))
+    else:
+        return
+
+    relation = f'"{operator}"' if operator in RELATIONS else f"R, where R is one of {' '.join(RELATIONS)},"
+    raise typer.BadParameter(
+        f'"value" takes no operator: write "value": {dump_json(operand)}, "relation": {relation} and pass '
+        '--compare-bytes. To compare with this object itself, add "relation": "="'
+    )
 
 
 def _parse_step(item: JsonObject) -> Step[Any]:

@@ -24,6 +24,7 @@ from urllib.parse import parse_qsl, urlsplit
 from danube_raft.errors import DanubeRaftError, InvalidArgument, PortInUse, code_name
 from danube_raft.wire.limits import MAX_REQUEST_BYTES
 
+from ..json_text import parse_input_json
 from .api import UiApi
 from .dump_file import FILE_TOO_LARGE_MESSAGE, MAX_FILE_BYTES
 
@@ -184,7 +185,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
 def _parse_body(body: bytes) -> dict[str, str]:
     """Parse the body of a write request. Raises InvalidArgument."""
     try:
-        fields = json.loads(body)
+        fields = parse_input_json(body)
     except (ValueError, RecursionError):
         fields = None
     if not isinstance(fields, dict) or not all(isinstance(value, str) for value in fields.values()):

@@ -5,6 +5,7 @@ import json
 import sys
 
 import pytest
+import typer
 
 from danube_raft.client.value import JSON, are_equal
 from danube_raft_cli.commands.kv import encode_value_argument
@@ -45,7 +46,7 @@ def test_non_json_text_is_stored_as_string(argument):
     "data",
     [
         b'{ "b": 1.0,\r\n\t"a": [true, "\\u20ac"] }', '"a\x7fb\x85c\u2028d"'.encode(), b'"\\u0007\\n"', b"null",
-        b'"5"', b'""', b'{"a":1,"a":2}', '"5 €"'.encode(), b" 7 ", b'{"v":1.10,"n":-0}', b"[1e999]",
+        b'"5"', b'""', '"5 €"'.encode(), b" 7 ", b'{"v":1.10,"n":-0}', b"[1e999]",
     ],
     ids=repr,
 )  # fmt: skip
@@ -56,6 +57,12 @@ def test_get_output_is_one_line_and_round_trips(data):
         reencoded_value = encode_value_argument(output)
         assert are_equal(JSON, reencoded_value, data)
         assert encode_value_argument(format_value(reencoded_value)) == reencoded_value
+
+
+def test_repeated_name_is_printed_as_stored_but_rejected_as_input():
+    assert format_value(b'{"a":1,"a":2}') == '{"a":1,"a":2}'
+    with pytest.raises(typer.BadParameter, match=r'repeats the name "a".*--raw'):
+        encode_value_argument('[{"a":1,"b":1,"a":2}]')
 
 
 def test_digits_are_preserved_in_deeply_nested_json():

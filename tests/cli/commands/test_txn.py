@@ -69,6 +69,12 @@ def test_txn_compares_json_values_and_preserves_digits(txn, live_node):
     ("transaction", "message"),
     [
         ("[", "not valid JSON"),
+        ('{"compare": [{"key": "/a", "exists": true}], "compare": []}', 'repeats the name "compare"'),
+        ('{"then": [{"put": "/a", "value": {"n": 1, "\\u006e": 2}}]}', 'repeats the name "n"'),
+        ({"compare": [{"key": "/a", "value": {"!=": 99}}]}, 'write "value": 99, "relation": "!="'),
+        ({"compare": [{"key": "/a", "value": {">=": 1, "<": 5}}]}, "where R is one of = != < >"),
+        ({"compare": [{"prefix": "/a", "value": {"$ne": 1}}]}, '"value" takes no operator'),
+        ({"compare": [{"key": "/a", "value": {"relation": ">", "value": 1}}]}, '"value": 1, "relation": ">"'),
         ({"them": []}, 'with "compare", "then" and "else"'),
         ({"then": {}}, "then must be a list"),
         ({"then": [{"get": "/a"}, 3]}, "then[1] must be an object"),
@@ -92,6 +98,15 @@ def test_txn_error_names_the_invalid_condition_or_step(txn, transaction, message
     result = txn(transaction)
     assert (result.code, result.out, result.err.count("\n")) == (2, "", 1)
     assert message in result.err
+
+
+def test_forms_that_the_operator_error_shows_work(txn):
+    assert txn({"then": [{"put": "/operator/a", "value": 5}, {"put": "/operator/b", "value": {"!=": 99}}]}).code == 0
+    for value, code in ((99, 0), (5, 1)):
+        condition = {"key": "/operator/a", "value": value, "relation": "!="}
+        assert txn({"compare": [condition]}, "--compare-bytes").code == code
+    assert txn({"compare": [{"key": "/operator/b", "value": {"!=": 99}, "relation": "="}]}).code == 0
+    assert txn({"compare": [{"key": "/operator/b", "value": {"!=": 99, "n": 1}}]}).code == 1
 
 
 def test_lease_revoke_deletes_attached_keys(run_live):
