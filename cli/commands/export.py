@@ -5,20 +5,20 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
-from itertools import chain
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency
+from ..migrate.omissions import SKIP_OPTION, SkipUnsupportedOption, fail_for_omissions
 from ..options import Settings, parse_key_argument, with_settings
-from ..output import print_line
+from ..output import print_line, warn
 from ..progress import ProgressBar
 from ..restore.past_state import Backup, BackupOption, RevisionOption, explain_revision_errors
 from ..snapshot_source import IdentityOption
 
 if TYPE_CHECKING:
-    from danube_raft.client.record import Record
+    from ..migrate.dump_format import ExportedKey
 
 MIN_KEYS_FOR_PROGRESS_BAR = 10_000
 """An export of fewer keys is too quick for a progress bar."""
@@ -34,6 +34,7 @@ def export(
     backup: BackupOption = None,
     consistency: CopyConsistencyOption = CopyConsistency.LINEARIZABLE,
     identity: IdentityOption = None,
+    skip_unsupported: SkipUnsupportedOption = False,
 ) -> None:
     """Export keys in etcdctl's JSON format.
 
@@ -43,33 +44,49 @@ def export(
       danube-raft export /topics/ --revision 4711
       danube-raft export /topics/ --from backup.snap
 
-    `danube-raft import` reads this format. --from needs no running cluster. The output includes the records of users
-    (names, permissions and public keys) and of locks, which `import` skips. To take a backup, use `danube-raft snapshot
-    save`.
+    `danube-raft import` reads this format, which also records remaining TTLs and counters. --from needs no running
+    cluster. The output includes the records of users (names, permissions and public keys) and of locks, which `import`
+    skips. To take a backup, use `danube-raft snapshot save`.
     """
+    from danube_raft.wire.byte_key import key_bytes
+
+    from ..migrate.export_source import read_exported_keys
+
     if backup is not None:
-        _print_dump(Backup(backup, revision, identity).records(prefix), lambda: 0)
+        source = Backup(backup, revision, identity)
+        _print_dump(source.exported_keys(prefix), lambda: 0)
+        omitted_count = sum(key.startswith(key_bytes(prefix)) for key in source.unsupported_keys)
+        fail_for_omissions(omitted_count, skip_unsupported)
         return
 
     with explain_consistency(consistency, "export"), settings.store() as store, explain_revision_errors(revision):
-        pages = store.pages(prefix, revision=revision, consistency=consistency)
-        _print_dump(chain.from_iterable(pages), lambda: 0 if revision else store.count(prefix, consistency=consistency))
+        keys = read_exported_keys(store, prefix, revision, consistency)
+        _print_dump(keys, lambda: 0 if revision else store.count(prefix, consistency=consistency))
 
 
-def _print_dump(records: Iterator[Record], fetch_total_key_count: Callable[[], int]) -> None:
+def _print_dump(keys: Iterator[ExportedKey], fetch_total_key_count: Callable[[], int]) -> None:
     """Print the listing. Nothing is printed if the first page fails."""
     from ..migrate.dump_format import format_dump
 
     progress = ProgressBar("exporting", unit="keys")
+    no_ttl_count = 0
 
-    def with_progress() -> Iterator[Record]:
-        for progress.done, record in enumerate(records, 1):
+    def with_progress() -> Iterator[ExportedKey]:
+        nonlocal no_ttl_count
+        for progress.done, key in enumerate(keys, 1):
             if progress.done == MIN_KEYS_FOR_PROGRESS_BAR:
                 progress.total = fetch_total_key_count()
-            yield record
+            if key.record.lease and key.ttl_ms is None:
+                no_ttl_count += 1
+            yield key
 
     # On a terminal, the keys themselves show the progress.
     with nullcontext() if sys.stdout.isatty() else progress:
         for chunk in format_dump(with_progress()):
             sys.stdout.write(chunk)
     print_line("")
+    if no_ttl_count:
+        warn(
+            f"keys exported without their TTL: {no_ttl_count:,}. Their lease has ended or belongs to another user, or "
+            f"the read was stale. `import` will require --lease-ttl or {SKIP_OPTION}"
+        )

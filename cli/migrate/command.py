@@ -1,15 +1,10 @@
-"""`danube-raft import`: imports keys from an etcdctl dump (`dump_format.py`) or a running etcd (`live_import.py`).
-
-From a dump, only keys, values and lease membership are imported. This cluster assigns new revisions. A dump has no
-lease TTLs, so the keys of each original lease share a new lease.
-"""
+"""`danube-raft import`: imports keys from a dump (`dump_import.py`) or a running etcd (`live_import.py`)."""
 
 from __future__ import annotations
 
 import io
-import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn
+from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
@@ -23,21 +18,14 @@ from ..options import (
     select_last_value,
     with_settings,
 )
-from ..output import Format, column_headers, escape_controls, fail, format_key, show, warn_if_incomplete
+from ..output import Format, column_headers, escape_controls, fail, format_key, show, warn, warn_if_incomplete
 from ..progress import ProgressBar
 from ..snapshot_source import IdentityOption, staged_input
 from . import counters
+from .omissions import SKIP_OPTION, SkipUnsupportedOption, fail_for_omissions
 
 if TYPE_CHECKING:
-    from danube_raft.client.sync.store import MetadataStore
-    from danube_raft.client.transaction import Step
-    from danube_raft.errors import DanubeRaftError
-
     from .dump_format import Dump
-    from .revision_order import KeyChange
-
-RENEWALS_PER_TTL = 3
-"""Renewals per TTL while a file is imported."""
 
 
 @with_settings(timeout="30s")
@@ -62,8 +50,9 @@ def import_(
     follow: Annotated[bool, typer.Option("--follow", help="Keep copying changes from that etcd until Ctrl-C.")] = False,
     lease_ttl: Annotated[
         str | None,
-        duration_option("Also import keys that had a lease, and expire them after this time. [default: skip them]"),
+        duration_option("Expire the keys that had a lease after this time. [default: the TTLs in the file]"),
     ] = None,
+    skip_unsupported: SkipUnsupportedOption = False,
     empty_values: Annotated[
         bool, typer.Option("--empty-values", help="Accept a file in which no key has a value.")
     ] = False,
@@ -78,13 +67,15 @@ def import_(
       mv etcd.part etcd.json && danube-raft import etcd.json --lease-ttl 5m
       danube-raft import --from-etcd etcd1:2379 --follow
 
-    Reports skipped keys. Exits with code 1 if keys cannot be imported or are missing from the file.
+    Keys with a lease get the remaining TTL that `export` has recorded. If the file lacks a TTL, as etcdctl's does,
+    nothing is imported without --lease-ttl or --skip-unsupported. Users and locks are not imported from a file. Exit
+    code 1 if anything is left out or missing from the file.
 
     Counters are preserved, so `next-id` never returns an ID that the source cluster has already allocated.
     """
     from danube_raft.errors import InvalidArgument
 
-    from . import dump_format
+    from . import dump_format, dump_import
 
     etcd_addresses = select_last_value("--from-etcd", from_etcd)
     if etcd_addresses is not None:
@@ -92,7 +83,7 @@ def import_(
             raise typer.BadParameter(
                 "--from-etcd takes no file and no --lease-ttl, because it copies keys and leases from etcd"
             )
-        _import_from_etcd(settings, etcd_addresses, follow)
+        _import_from_etcd(settings, etcd_addresses, follow, skip_unsupported)
     if file is None or follow:
         raise typer.BadParameter(
             "--follow requires --from-etcd" if follow else "specify a file or --from-etcd HOST:PORT"
@@ -105,17 +96,36 @@ def import_(
             dump = dump_format.parse_dump(data, file, empty_values)
         except InvalidArgument as error:
             raise typer.BadParameter(error.message) from None
-        with settings.store() as store, warn_if_incomplete("import"):
+
+        if ttl_ms is not None:
+            dump.entries |= {key: entry._replace(ttl_ms=ttl_ms) for key, entry in dump.entries.items() if entry.lease}
+        keys_without_ttl = dump.pop_entries_without_ttl()
+        if keys_without_ttl and not skip_unsupported:
+            raise typer.BadParameter(
+                f"nothing was imported, because {file} lacks the TTL of keys that had a lease "
+                f"({len(keys_without_ttl):,}, such as {format_key(keys_without_ttl[0])}). Pass --lease-ttl TIME to "
+                f"import them, or {SKIP_OPTION} to leave them out"
+            )
+
+        with settings.store(raw=True) as store, warn_if_incomplete("import"):
             if dump.entries:
-                dump.select_entries(dump_format.read_request_limit(store.status()), include_leased=bool(ttl_ms))
+                dump.reject_oversized_entries(dump_format.read_request_limit(store.status()))
+            dump_import.reconcile_counters(store, dump)
             progress.start_phase("importing", len(dump.entries), "keys")
-            _write_entries(store, list(dump.entries.values()), ttl_ms or 0, progress)
+            dump_import.write_entries(store, list(dump.entries.values()), ttl_ms, progress)
         if dump.counters:
             progress.start_phase("advancing counters")
             counters.advance_counters(settings, dump.counters)
 
-    _print_summary(dump, settings.format())
-    if dump.rejected_keys or dump.missing_key_count:
+    _print_summary(dump, len(keys_without_ttl), settings.format())
+    if unproven_keys := dump.possible_counters & dump.entries.keys():
+        warn(
+            f"imported as ordinary keys, because the file does not mark them as counters: {len(unproven_keys):,}, such "
+            f"as {min(map(format_key, unproven_keys))}. To import /counters/NAME as a counter, delete the key, run "
+            "`danube-raft next-id NAME`, and import the file again"
+        )
+    fail_for_omissions(len(dump.rejected_keys) + len(dump.users) + dump.lock_key_count, skip_unsupported)
+    if dump.missing_key_count:
         raise typer.Exit(FAILED)
 
 
@@ -133,24 +143,25 @@ def _read_dump(file: str, identity_file: str | None) -> bytes:
     return data if chunks is None else b"".join(chunks)
 
 
-def _import_from_etcd(settings: Settings, addresses: str, follow: bool) -> NoReturn:
+def _import_from_etcd(settings: Settings, addresses: str, follow: bool, skip_unsupported: bool) -> NoReturn:
     """Import from a running etcd."""
     from .etcd_server import EtcdRequestError
     from .live_import import import_from_etcd
 
     try:
-        code = import_from_etcd(settings, addresses, follow)
+        omitted_count = import_from_etcd(settings, addresses, follow)
     except EtcdRequestError as error:
         fail(f"etcd: {error}", FAILED)
-    raise typer.Exit(code)
+    fail_for_omissions(omitted_count, skip_unsupported)
+    raise typer.Exit
 
 
-def _print_summary(dump: Dump, output_format: Format) -> None:
+def _print_summary(dump: Dump, no_ttl_count: int, output_format: Format) -> None:
     """Print how many keys were imported and which were skipped."""
     rejected = {key if isinstance(key, str) else format_key(key): reason for key, reason in dump.rejected_keys.items()}
     fields = {
         "imported": len(dump.entries) + len(dump.counters),
-        "without_lease_ttl": len(dump.skipped_leased_keys),
+        "without_lease_ttl": no_ttl_count,
         "locks": dump.lock_key_count,
         "users": len(dump.users),
         "missing": dump.missing_key_count,
@@ -158,7 +169,7 @@ def _print_summary(dump: Dump, output_format: Format) -> None:
     }
 
     message_templates = {
-        "without_lease_ttl": "skipped, because they had a lease: {}; --lease-ttl imports them",
+        "without_lease_ttl": "skipped, because the file lacks their TTL: {}; --lease-ttl imports them",
         "locks": "skipped, because they are lock holders or waiters: {}",
         "users": "skipped, because they are users: {}; add them with `danube-raft user add`",
         "missing": "missing from the file: {} of the keys that were found; was it created with --limit?",
@@ -168,45 +179,3 @@ def _print_summary(dump: Dump, output_format: Format) -> None:
     lines += [f"refused {escape_controls(key)}: {reason}" for key, reason in rejected.items()]
     row = [*list(fields.values())[:-1], len(rejected)]
     show(output_format, fields, column_headers(fields), [row], lines)
-
-
-def _write_entries(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, progress: ProgressBar) -> None:
-    """Write all keys, starting with the unordered keys in bulk.
-
-    New leases are renewed until the last key is written.
-    """
-    from danube_raft.client.transaction import Key, when
-    from danube_raft.wire.byte_key import to_key
-    from danube_raft.wire.limits import MAX_LEASES_PER_COMMAND
-
-    from .revision_order import ordering_group, plan_order_preserving_writes, split_into_batches
-
-    def on_key_written(*_: object) -> None:
-        progress.done += 1
-
-    def raise_error(_: object, error: DanubeRaftError) -> NoReturn:
-        raise error
-
-    unordered_puts = ((to_key(entry.key), entry.value) for entry in entries if not ordering_group(entry))
-    store.put_many(unordered_puts, on_result=on_key_written, on_error=raise_error)
-
-    new_lease_ids: dict[int, int] = {}
-    renewed_at = time.monotonic()
-    for batch in split_into_batches(plan_order_preserving_writes(filter(ordering_group, entries))):
-        if new_lease_ids and time.monotonic() > renewed_at + ttl_ms / 1_000 / RENEWALS_PER_TTL:
-            renewed_at = time.monotonic()
-            lease_ids = list(new_lease_ids.values())
-            for offset in range(0, len(lease_ids), MAX_LEASES_PER_COMMAND):
-                store.lease_keep_alive(*lease_ids[offset : offset + MAX_LEASES_PER_COMMAND])
-        for lease in {change.lease for change in batch if change.lease and change.lease not in new_lease_ids}:
-            new_lease_ids[lease] = store.lease_grant(ttl_ms)
-
-        steps: list[Step[Any]] = []
-        for change in batch:
-            key = Key(to_key(change.key))
-            if change.value is None:
-                steps.append(key.delete())
-            else:
-                steps.append(key.put(change.value, lease=new_lease_ids.get(change.lease, 0)))
-        store.txn(when().then(*steps))
-        progress.done = min(len(entries), progress.done + sum(change.value is not None for change in batch))

@@ -1,32 +1,35 @@
 """The dump format: the output of `danube-raft export` and `etcdctl get --prefix "" --write-out json`.
 
     {"kvs": [{"key": "L2E=", "create_revision": 2, "mod_revision": 5, "version": 3, "value": "MQ==",
-              "lease": 7587}, …], "count": 1}
+              "lease": 7587, "ttl_ms": 29500}, …], "count": 1}
 
 Keys and values are base64-encoded. etcdctl omits empty and zero fields, so with --keys-only all values appear to be
 empty. With --limit, `count` is still the total number of keys.
 
+Only `export` writes two fields, and only if it could read them. `ttl_ms` is the remaining TTL of the key's lease.
+`counter` states whether a key with the form of a counter is one. Without that field, the marks in the file decide.
+
 `Dump` decides which keys of a file are imported, for both the command line and the web UI: `parse_dump` applies the
-rules that depend only on the file, and `select_entries` applies the rest. Every other key is either counted or recorded
-with a reason.
+rules that depend only on the file, and `reject_oversized_entries` applies the rest. Every other key is either counted
+or recorded with a reason.
 """
 
 from __future__ import annotations
 
 import base64
-import json
-import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from danube_raft.errors import InvalidArgument, Rejected
 from danube_raft.wire import arguments
-from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, LEGACY_USERS_PREFIX, USERS_PREFIX
-from danube_raft.wire.byte_key import key_bytes, to_key
-from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, MAX_ADVANCED_ID
+from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, RESERVED_PREFIXES, USERS_PREFIX
+from danube_raft.wire.byte_key import has_prefix, key_bytes, to_key
+from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, MAX_ADVANCED_ID, MAX_INTEGER
 
+from ..json_text import parse_input_json
 from ..output import compact_json
+from .key_kinds import counter_mark_key, is_lock_entry, may_be_counter, user_record_key
 from .revision_order import KeyChange
 
 if TYPE_CHECKING:
@@ -38,9 +41,18 @@ REQUEST_OVERHEAD_BYTES = 160
 
 _FORMAT_HINT = "expected the output of `danube-raft export` or `etcdctl get --write-out json`"
 
-_COUNTER_VALUE_PATTERN = re.compile(rb"[1-9][0-9]*")
+_MARK_VALUES = (b"", b"{}")
+"""The value of a counter's mark, as it is stored and as clients see it."""
 _TOP_LEVEL_FIELDS = {"header", "kvs", "count", "more"}
 """The top-level fields of etcdctl's output. `kvs` is absent if no key was found."""
+
+
+class ExportedKey(NamedTuple):
+    """A record, and what the record does not show. None means that a field is unknown or does not apply."""
+
+    record: Record
+    ttl_ms: int | None
+    is_counter: bool | None
 
 
 @dataclass
@@ -50,10 +62,10 @@ class Dump:
     entries: dict[str | bytes, KeyChange] = field(default_factory=dict)
     counters: dict[str, int] = field(default_factory=dict)
     """The last allocated ID of each counter."""
+    possible_counters: set[str] = field(default_factory=set)
+    """The entries with the form of a counter for which the file does not show whether they were counters."""
     rejected_keys: dict[str | bytes, str] = field(default_factory=dict)
     """The keys that cannot be imported, each with the reason."""
-    skipped_leased_keys: list[bytes] = field(default_factory=list)
-    """The keys that are skipped because they had a lease. A dump has no TTLs."""
     users: set[str] = field(default_factory=set)
     """User names. Users are skipped, because access keys and permissions are valid only in their own cluster."""
     lock_key_count: int = 0
@@ -61,33 +73,49 @@ class Dump:
     missing_key_count: int = 0
     """Keys that are included in `count` but were cut off by --limit."""
 
-    def classify_entry(self, entry: KeyChange) -> None:
-        """Classify one key."""
+    def classify_entry(
+        self, entry: KeyChange, is_counter: bool | None, reserved_values: Mapping[str | bytes, bytes | None]
+    ) -> None:
+        """Classify one key. `reserved_values` has the file's users and counter marks."""
         key = to_key(entry.key)
         value = entry.value or b""
-        lease = entry.lease
-        if not isinstance(key, str):
-            self._add_entry(key, entry)
-        elif key.startswith(COUNTERS_PREFIX) and _COUNTER_VALUE_PATTERN.fullmatch(value):
-            self._add_counter(key, value)
-        elif key.startswith(USERS_PREFIX) or (key.startswith(LEGACY_USERS_PREFIX) and is_user_record(value)):
-            self.users.add(key.removeprefix(USERS_PREFIX).removeprefix(LEGACY_USERS_PREFIX))
-        elif key.startswith(COUNTER_MARKER_KEYS_PREFIX):
-            return
-        elif lease and key.endswith(f"/{lease}"):
+        if is_lock_entry(entry.key, value, entry.lease):
             self.lock_key_count += 1
-        else:
+        elif not isinstance(key, str):
+            self._add_entry(key, entry)
+        elif may_be_counter(key, value, entry.lease):
+            if is_counter or counter_mark_key(key) in reserved_values:
+                self.add_counter(key, value)
+            else:
+                self._add_entry(key, entry)
+                # A file with a reserved key also has the marks, unless its prefix excludes the counters.
+                if is_counter is None and not reserved_values:
+                    self.possible_counters.add(key)
+        elif key.startswith(USERS_PREFIX):
+            self.users.add(key.removeprefix(USERS_PREFIX))
+        elif key.startswith(COUNTER_MARKER_KEYS_PREFIX):
+            if value not in _MARK_VALUES:
+                self.rejected_keys[key] = "the prefix is reserved for the marks of counters"
+        elif reserved_values.get(user_record_key(key, value) or "") != value:
             self._add_entry(key, entry)
 
-    def select_entries(self, max_request_bytes: int, *, include_leased: bool) -> None:
-        """Keep only the entries to write to a cluster with this limit. Keys that had a lease need `include_leased`."""
+    def reject_entry(self, key: str | bytes, reason: str) -> None:
+        """Record that an entry cannot be imported."""
+        self.rejected_keys[key] = reason
+        del self.entries[key]
+
+    def reject_oversized_entries(self, max_request_bytes: int) -> None:
+        """Keep only the entries that a cluster with this limit accepts."""
         for key, entry in list(self.entries.items()):
             if not fits_request(entry.key, entry.value or b"", max_request_bytes):
-                self.rejected_keys[key] = f"key and value are too long for max_request_bytes = {max_request_bytes}"
-                del self.entries[key]
-            elif entry.lease and not include_leased:
-                self.skipped_leased_keys.append(entry.key)
-                del self.entries[key]
+                self.reject_entry(key, f"key and value are too long for max_request_bytes = {max_request_bytes}")
+
+    def pop_entries_without_ttl(self) -> list[bytes]:
+        """Remove the entries that had a lease whose TTL is unknown, and return their keys."""
+        keys = [entry.key for entry in self.entries.values() if entry.lease and entry.ttl_ms is None]
+        for key in keys:
+            del self.entries[to_key(key)]
+        return keys
 
     def _add_entry(self, key: str | bytes, entry: KeyChange) -> None:
         """Accept or reject an ordinary key."""
@@ -96,7 +124,8 @@ class Dump:
         elif self.entries.setdefault(key, entry).value != entry.value:
             self.rejected_keys[key] = "the key appears more than once in the file, with different values"
 
-    def _add_counter(self, key: str, value: bytes) -> None:
+    def add_counter(self, key: str, value: bytes) -> None:
+        """Accept or reject a counter."""
         name = key.removeprefix(COUNTERS_PREFIX)
         try:
             arguments.check_counter_name("the counter", name)
@@ -110,11 +139,11 @@ class Dump:
             self.counters[name] = max(int(value), self.counters.get(name, 0))
 
 
-def format_dump(records: Iterable[Record]) -> Iterator[str]:
-    """Yield the dump of `records` in chunks, without a final newline. No chunk precedes the first record."""
+def format_dump(keys: Iterable[ExportedKey]) -> Iterator[str]:
+    """Yield the dump of `keys` in chunks, without a final newline. No chunk precedes the first key."""
     key_count = 0
     header = '{"kvs":['
-    for record in records:
+    for record, ttl_ms, is_counter in keys:
         fields: dict[str, str | int] = {
             "key": base64.b64encode(key_bytes(record.key)).decode(),
             "create_revision": record.create_revision,
@@ -124,6 +153,10 @@ def format_dump(records: Iterable[Record]) -> Iterator[str]:
         }
         if record.lease:
             fields["lease"] = record.lease
+        if ttl_ms is not None:
+            fields["ttl_ms"] = ttl_ms
+        if is_counter is not None:
+            fields["counter"] = is_counter
         yield ("," if key_count else header) + compact_json(fields)
         key_count += 1
     yield f'{"" if key_count else header}],"count":{key_count}}}'
@@ -132,7 +165,7 @@ def format_dump(records: Iterable[Record]) -> Iterator[str]:
 def parse_dump(data: bytes, file: str, empty_values: bool) -> Dump:
     """Parse `data`, the content of `file`. Raises InvalidArgument if it is not a dump or has no values."""
     try:
-        document = json.loads(data)
+        document = parse_input_json(data, float)
     except (ValueError, RecursionError) as error:
         problem = f"not valid JSON ({error})" if data.strip() else "empty"
         raise InvalidArgument(f"{file} is {problem}: {_FORMAT_HINT}") from None
@@ -150,8 +183,11 @@ def parse_dump(data: bytes, file: str, empty_values: bool) -> Dump:
         )
 
     dump = Dump(missing_key_count=_count_missing_keys(document, len(kvs)))
-    for item in items:
-        dump.classify_entry(item)
+    reserved_values: dict[str | bytes, bytes | None] = {
+        to_key(entry.key): entry.value for entry, _ in items if has_prefix(to_key(entry.key), RESERVED_PREFIXES)
+    }
+    for entry, is_counter in items:
+        dump.classify_entry(entry, is_counter, reserved_values)
     for key in dump.rejected_keys:
         dump.entries.pop(key, None)
     return dump
@@ -164,13 +200,26 @@ def _has_dump_fields(document: Any) -> bool:
     return "kvs" in document or ("header" in document and document.keys() <= _TOP_LEVEL_FIELDS)
 
 
-def _decode_entry(item: Any, index: int) -> KeyChange:
+def _decode_entry(item: Any, index: int) -> tuple[KeyChange, bool | None]:
+    """Return the key, and whether the file declares it a counter."""
     try:
         key = base64.b64decode(item["key"], validate=True)
-        lease_and_revisions = (int(item.get(name, 0)) for name in ("lease", "create_revision", "mod_revision"))
-        return KeyChange(key, base64.b64decode(item.get("value", ""), validate=True), *lease_and_revisions)
-    except (AttributeError, KeyError, TypeError, ValueError, OverflowError):
+        value = base64.b64decode(item.get("value", ""), validate=True)
+    except (AttributeError, KeyError, TypeError, ValueError):
         raise InvalidArgument(f"kvs[{index}]: expected a key and a value, both in base64") from None
+
+    try:
+        lease, created, modified = (int(item.get(name, 0)) for name in ("lease", "create_revision", "mod_revision"))
+        ttl_ms = int(item["ttl_ms"]) if "ttl_ms" in item else None
+    except (TypeError, ValueError, OverflowError):
+        raise InvalidArgument(f"kvs[{index}]: the lease, the TTL and the revisions must be integers") from None
+    if ttl_ms is not None and not (lease and 0 <= ttl_ms <= MAX_INTEGER):
+        raise InvalidArgument(f'kvs[{index}]: "ttl_ms" requires a "lease", and must be from 0 to {MAX_INTEGER}')
+
+    is_counter = item.get("counter")
+    if not isinstance(is_counter, bool | None):
+        raise InvalidArgument(f'kvs[{index}]: "counter" must be true or false')
+    return KeyChange(key, value, lease, created, modified, ttl_ms), is_counter
 
 
 def rejection_reason(key: str | bytes) -> str | None:
@@ -199,14 +248,3 @@ def _count_missing_keys(document: dict[str, Any], listed_count: int) -> int:
         return max(int(document.get("count", 0)) - listed_count, min_missing_count)
     except (TypeError, ValueError, OverflowError):
         raise InvalidArgument('"count" must be the number of keys') from None
-
-
-def is_user_record(value: bytes) -> bool:
-    """Whether `value` is the JSON record of a user."""
-    from danube_raft.kv.users import User
-
-    try:
-        User.from_json(value)
-    except (KeyError, TypeError, ValueError, RecursionError):
-        return False
-    return True

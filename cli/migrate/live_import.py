@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any
 
 from danube_raft.errors import Compacted, DanubeRaftError, NoConnection, NoLeader, Overloaded, Timeout, Uncertain
 
-from ..exit_codes import FAILED
 from ..output import Format, print_line, show_json, warn
 from ..progress import ProgressBar
 from .etcd_client import is_token_error
@@ -241,7 +240,7 @@ class ImportReport:
 
 
 def import_from_etcd(settings: Settings, addresses: str, follow: bool) -> int:
-    """Copy the etcd at these addresses, and `follow` it until Ctrl-C. Returns the exit code."""
+    """Copy the etcd at these addresses, and `follow` it until Ctrl-C. Returns the number of omissions."""
     with (
         closing(EtcdSource(addresses, settings.timeout_ms)) as source,
         settings.store(raw=True) as store,
@@ -268,9 +267,13 @@ def import_from_etcd(settings: Settings, addresses: str, follow: bool) -> int:
         local_only_count = key_copy.count_local_only_keys()
 
     rejected_count = len(key_copy.rejected)
-    state = f"everything is here but {rejected_count} refused keys" if rejected_count else "everything is here"
+    uncopied_count = len(user_copy.report.get("not_copied", ()))
+    omissions = [f"{rejected_count} refused keys"] if rejected_count else []
+    if uncopied_count:
+        omissions.append("some users or roles")
+    state = f"everything is here but {' and '.join(omissions)}" if omissions else "everything is here"
     report.show(state, "clients can switch to this cluster", local_only_count)
-    return FAILED if rejected_count else 0
+    return rejected_count + uncopied_count
 
 
 def _follow_until_interrupt(

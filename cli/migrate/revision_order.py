@@ -35,6 +35,8 @@ class KeyChange(NamedTuple):
     lease: int = 0
     create_revision: int = 0
     mod_revision: int = 0
+    ttl_ms: int | None = None
+    """The remaining TTL of the lease, if a dump records it."""
 
 
 def is_queue_item(key: bytes) -> bool:

@@ -5,7 +5,7 @@
   Any other is kept and reported. A kept role is not granted to any user, because its permissions differ from those in
   etcd.
 - Authentication is never enabled here, because no user could log in.
-- A failure does not fail the import of the keys. It is reported.
+- A failure does not stop the import of the keys. It is reported, and counts as an omission.
 """
 
 from __future__ import annotations

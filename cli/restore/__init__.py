@@ -5,6 +5,7 @@ procedure.py      the steps, in order
 past_state.py     reads the earlier state from a revision or a backup
 point_in_time.py  selects the revision for a time; no I/O
 plan.py           compares the earlier state with the current state; no I/O
+authors.py        sums up whose changes the plan would undo
 undo.py           predicts what a second restore could not undo; no I/O
 cluster.py        reads the cluster's keys, and writes the plan with a guard on each key
 checkpoint.py     keeps the earlier state in a file until the restore is complete

@@ -8,11 +8,10 @@ Every change of the plan ends up in the `RestoreTally`: as done, as a conflict, 
 
 from __future__ import annotations
 
-import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import chain
 
 from danube_raft.client.record import Record
@@ -21,16 +20,17 @@ from danube_raft.client.transaction import Key, Outcome, Txn, when
 from danube_raft.config import Config
 from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge
 from danube_raft.wire import features
-from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX
-from danube_raft.wire.byte_key import AnyKey, has_prefix, key_bytes, next_key, prefix_end, to_key
+from danube_raft.wire.byte_key import AnyKey, key_bytes, next_key, prefix_end, to_key
 
 from ..migrate.dump_format import read_request_limit
+from ..migrate.key_kinds import find_counters, user_record_key
 from ..migrate.revision_order import is_queue_item
 from .plan import KeyRestore, KeyVersion, RestoreAction, RestorePlan, SkipReason
 from .undo import HistoryLimits
 
 KEYS_PER_PAGE = 2_000
-_COUNTER_VALUE_PATTERN = re.compile(rb"[0-9]{1,16}")
+MAX_NEW_LEASES_PER_GROUP = 32
+"""A new lease is granted shortly before its keys are written, because its TTL may be short."""
 _PER_KEY_ERRORS = (InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge)
 """A restore continues after these errors, because other keys can still be written."""
 
@@ -55,9 +55,10 @@ class RestoreTally:
         return len(self.conflicting_keys) + len(self.rejected_keys)
 
 
-def record_to_key_version(record: Record, is_counter: bool = False) -> KeyVersion:
+def record_to_key_version(record: Record, is_counter: bool | None = False, is_user_copy: bool = False) -> KeyVersion:
     """The fields of a record that a restore needs."""
-    return KeyVersion(key_bytes(record.key), record.raw or b"", record.lease, record.mod_revision, is_counter)
+    value = record.raw or b""
+    return KeyVersion(key_bytes(record.key), value, record.lease, record.mod_revision, is_counter, is_user_copy)
 
 
 class RestoreScope:
@@ -70,48 +71,55 @@ class RestoreScope:
         self.status = store.status()
         self.max_request_bytes = read_request_limit(self.status)
 
+    def covers(self, key: bytes) -> bool:
+        """Whether the key is one of the keys to restore."""
+        prefix = key_bytes(self.prefix)
+        return key == prefix if self.exact else key.startswith(prefix)
+
     def versions_at(self, revision: int) -> Iterator[KeyVersion]:
         """Yield the keys as they were at `revision`. Raises Compacted or FutureRevision.
 
         No key is marked as a counter, because a counter of this cluster still exists and has not moved back.
         """
         if self.exact:
-            return map(record_to_key_version, self._read_exact_key(revision))
-        pages = self.store.pages(self.prefix, revision=revision, consistency="linearizable")
-        return map(record_to_key_version, chain.from_iterable(pages))
+            records: Iterable[Record] = self._read_exact_key(revision)
+        else:
+            records = chain.from_iterable(self.store.pages(self.prefix, revision=revision, consistency="linearizable"))
+        return (record_to_key_version(record, is_user_copy=self._is_user_copy(record, revision)) for record in records)
 
     def current_versions(self) -> Iterator[KeyVersion]:
         """Yield the current keys."""
-        for record in self._read_exact_key(None) if self.exact else self._read_prefix():
-            yield record_to_key_version(record, self._is_counter(record))
+        for page in [self._read_exact_key(None)] if self.exact else self._read_pages():
+            yield from self._classify(page)
 
     def current_versions_of(self, keys: Iterable[bytes]) -> Iterator[KeyVersion]:
         """Yield the current version of each of these keys that exists, in the given order."""
-        for record in self.store.get_many(map(to_key, keys), consistency="linearizable"):
-            if record is not None:
-                yield record_to_key_version(record, self._is_counter(record))
+        return self._classify(list(filter(None, self.store.get_many(map(to_key, keys), consistency="linearizable"))))
 
-    def _read_exact_key(self, revision: int | None) -> Iterator[Record]:
+    def _read_exact_key(self, revision: int | None) -> list[Record]:
         record = self.store.get(self.prefix, revision=revision, consistency="linearizable")
-        return iter(() if record is None else (record,))
+        return [] if record is None else [record]
 
-    def _read_prefix(self) -> Iterator[Record]:
+    def _read_pages(self) -> Iterator[list[Record]]:
         """The pages are not pinned to one revision, because a busy cluster would compact it during a long listing."""
         start: AnyKey = self.prefix
         end = prefix_end(self.prefix)
         while records := self.store.range(start, end, limit=KEYS_PER_PAGE, consistency="linearizable"):
-            yield from records
+            yield records
             start = next_key(records[-1].key)
 
-    def _is_counter(self, record: Record) -> bool:
-        """An ordinary key may also start with /counters/. Only a counter has a mark."""
-        if not has_prefix(record.key, COUNTERS_PREFIX) or not _COUNTER_VALUE_PATTERN.fullmatch(record.raw or b""):
-            return False
-        marker_key = COUNTER_MARKER_KEYS_PREFIX.encode() + key_bytes(record.key)[len(COUNTERS_PREFIX) :]
-        try:
-            return self.store.get(marker_key) is not None
-        except PermissionDenied:
-            return True
+    def _classify(self, records: list[Record]) -> Iterator[KeyVersion]:
+        counters = find_counters(self.store, records)
+        for record in records:
+            yield record_to_key_version(record, counters.get(record.key, False), self._is_user_copy(record, None))
+
+    def _is_user_copy(self, record: Record, revision: int | None) -> bool:
+        """Permissions never depend on a copy, so a user who may not read the original can treat it as any key."""
+        if user_key := user_record_key(record.key, record.raw or b""):
+            with suppress(PermissionDenied, InvalidArgument):
+                user_record = self.store.get(user_key, revision=revision, consistency="linearizable")
+                return user_record is not None and user_record.raw == record.raw
+        return False
 
     def history_limits(self, is_one_revision: bool = False) -> HistoryLimits:
         """The limits of the history. Nodes before 0.4.0 do not report them, and are assumed to use the defaults.
@@ -155,10 +163,13 @@ def write_plan(scope: RestoreScope, plan: RestorePlan, tally: RestoreTally, on_p
             plan.skip(SkipReason.EXPIRED_LEASE, key)
         on_progress(len(plan.changes) - len(tally.unconfirmed_changes))
 
+    new_lease_ids: dict[int, int] = {}
     for group in groups:
-        scope.store.txn_many(
-            map(partial(_build_compare_and_swap_txn, scope), group), on_result=on_result, on_error=on_error
-        )
+        for _, target, _ in group:
+            if target is not None and target.ttl_ms and target.lease not in new_lease_ids:
+                new_lease_ids[target.lease] = scope.store.lease_grant(target.ttl_ms)
+        txns = (_build_compare_and_swap_txn(scope, change, new_lease_ids) for change in group)
+        scope.store.txn_many(txns, on_result=on_result, on_error=on_error)
 
 
 def _split_into_unordered_batches(changes: list[KeyRestore]) -> Iterator[list[KeyRestore]]:
@@ -167,17 +178,22 @@ def _split_into_unordered_batches(changes: list[KeyRestore]) -> Iterator[list[Ke
     The items of a queue come last, in their original order.
     """
     unordered_changes = []
+    changes_with_new_lease = []
     queue_items = []
     for change in changes:
         if change.target is not None and is_queue_item(change.key):
             queue_items.append((change.target.mod_revision, change))
+        elif change.target is not None and change.target.ttl_ms:
+            changes_with_new_lease.append(change)
         else:
             unordered_changes.append(change)
     yield unordered_changes
+    for offset in range(0, len(changes_with_new_lease), MAX_NEW_LEASES_PER_GROUP):
+        yield changes_with_new_lease[offset : offset + MAX_NEW_LEASES_PER_GROUP]
     yield from ([change] for _, change in sorted(queue_items))
 
 
-def _build_compare_and_swap_txn(scope: RestoreScope, change: KeyRestore) -> Txn:
+def _build_compare_and_swap_txn(scope: RestoreScope, change: KeyRestore, new_lease_ids: dict[int, int]) -> Txn:
     key = Key(to_key(change.key))
     target = change.target
     current = change.current
@@ -187,4 +203,5 @@ def _build_compare_and_swap_txn(scope: RestoreScope, change: KeyRestore) -> Txn:
     if change.keeps_lease and scope.status.get("feature_level", features.BASE) >= features.ETCD_TRANSACTIONS:
         # Below feature level 10, a put cannot name the lease of a TTL. Level 1 lacks `keep_lease`.
         return when(guard).then(key.put(target.value, keep_lease=True))
-    return when(guard).then(key.put(target.value, lease=target.lease))
+    lease = new_lease_ids[target.lease] if target.ttl_ms else target.lease
+    return when(guard).then(key.put(target.value, lease=lease))

@@ -10,7 +10,14 @@ from typing import Annotated
 import typer
 
 from ..confirmation import YesOption
-from ..options import Settings, option_without_env, parse_key_argument, with_settings
+from ..migrate.omissions import SkipUnsupportedOption
+from ..options import (
+    Settings,
+    option_without_env,
+    parse_duration_ms,
+    parse_key_argument,
+    with_settings,
+)
 from ..snapshot_source import IdentityOption
 from ..timestamps import parse_time_ms
 from .past_state import BackupOption, RevisionOption
@@ -41,6 +48,13 @@ def restore(
             None, "Also change or delete keys that another live lease or TTL holds now.", "--include-leased"
         ),
     ] = False,
+    lease_ttl: Annotated[
+        str | None,
+        option_without_env(
+            "TIME", "Also restore keys whose lease or TTL has ended, and expire them after this time.", "--lease-ttl"
+        ),
+    ] = None,
+    skip_unsupported: SkipUnsupportedOption = False,
     dry_run: Annotated[bool, option_without_env(None, "List every change and write nothing.", "--dry-run")] = False,
     yes: YesOption = False,
 ) -> None:
@@ -57,8 +71,8 @@ def restore(
     run it again.
 
     Skips users, locks, keys whose lease has expired, keys that another live lease holds now, and counters that would
-    decrease. The preview lists them, and warns if the restore cannot be undone. Exit code 1 if you decline, or if a
-    previewed change was not applied.
+    decrease. The preview lists them, sums up whose changes it would undo, and warns if the restore cannot be undone.
+    Exit code 1 if you decline, if a skipped key lacks its earlier value, or if a previewed change was not applied.
 
     To replace a whole cluster with a backup, use `danube-raft node recover`.
     """
@@ -73,7 +87,19 @@ def restore(
 
     from .procedure import RestoreOptions, run_restore
 
+    ttl_ms = None if lease_ttl is None else parse_duration_ms("--lease-ttl", lease_ttl)
     options = RestoreOptions(
-        prefix, revision, backup, exact, only_missing, include_leased, dry_run, yes, identity, before_ms
+        prefix,
+        revision,
+        backup,
+        exact,
+        only_missing,
+        include_leased,
+        dry_run,
+        yes,
+        identity,
+        before_ms,
+        ttl_ms,
+        skip_unsupported,
     )
     run_restore(settings, options)

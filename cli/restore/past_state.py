@@ -21,6 +21,8 @@ from .point_in_time import PointInTime, select_point_in_time
 if TYPE_CHECKING:
     from danube_raft.client.record import Record
 
+    from ..migrate.dump_format import ExportedKey
+
 RevisionOption = Annotated[
     int | None,
     option_without_env("N", "Read the keys as they were at revision N.", "--revision", min=1),
@@ -110,6 +112,26 @@ class Backup:
         for key in history.retained_keys(*prefix_range(to_key(key_bytes(prefix)))):
             if (record := history.record_at(key, self.revision)) is not None:
                 yield Record(*client_view(history, record))  # type: ignore[arg-type]  # a key may be binary
+
+    def exported_keys(self, prefix: str | bytes) -> Iterator[ExportedKey]:
+        """Yield the records whose key starts with `prefix`, with the TTLs that remained when the backup was taken."""
+        from ..migrate.dump_format import ExportedKey
+        from ..migrate.key_kinds import may_be_counter
+
+        for record in self.records(prefix):
+            has_counter_form = may_be_counter(record.key, record.raw or b"", record.lease)
+            is_counter = self.is_counter(record.key) if has_counter_form else None
+            yield ExportedKey(record, self.remaining_ttl_ms(record.lease), is_counter)
+
+    def remaining_ttl_ms(self, lease_id: int) -> int | None:
+        """The time that a lease had left when the backup was taken, or None if the backup has no such lease."""
+        lease = self._state_machine.leases.get(lease_id)
+        return None if lease is None else max(0, lease.deadline_ms - self._state_machine.cluster_ms)
+
+    def is_private_lease(self, lease_id: int) -> bool:
+        """Whether the lease is the TTL of one key, which no client renews."""
+        lease = self._state_machine.leases.get(lease_id)
+        return lease is not None and lease.private
 
     def is_counter(self, key: str | bytes) -> bool:
         """Whether `key` is a counter at the revision of the backup. It may have been an ordinary key before."""

@@ -4,11 +4,12 @@ Rules:
 
 - Each change carries the `mod_revision` that the preview saw. It is written only if the key still has that revision.
 - A counter is never decreased or deleted. A counter that is lower than in the source is advanced.
-- A key that had a lease is restored only under that same lease, while the lease is alive.
+- A key that had a lease returns to that lease while it is alive. Otherwise it returns only if it has a `ttl_ms`, under
+  a new lease. It never becomes permanent.
 - A key that another live lease holds now is neither changed nor deleted, unless the operator requests it. The client
   with that lease relies on the key, for example to be the leader or a member of a group.
-- Lock keys and users are never written. Restoring a lock key would queue a waiter that no client waits for, and
-  deleting one would release a lock that a client still holds.
+- Lock entries and users are never written (`migrate/key_kinds.py`). Restoring a lock entry would queue a waiter that
+  no client waits for, and deleting one would release a lock that a client still holds.
 """
 
 from __future__ import annotations
@@ -18,16 +19,16 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
-from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, LEGACY_USERS_PREFIX, USERS_PREFIX
+from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.limits import MAX_ADVANCED_ID
-from danube_raft.wire.lock_keys import ends_with_lease_id
 
-from ..migrate.dump_format import fits_request, is_user_record, rejection_reason
+from ..migrate.dump_format import fits_request, rejection_reason
+from ..migrate.key_kinds import COUNTER_VALUE_PATTERN, is_etcd_candidate, is_lock_entry
 
 _COUNTERS_PREFIX = COUNTERS_PREFIX.encode()
 _COUNTER_MARKS_PREFIX = COUNTER_MARKER_KEYS_PREFIX.encode()
 _USERS_PREFIX = USERS_PREFIX.encode()
-_USER_COPIES_PREFIX = LEGACY_USERS_PREFIX.encode()
+_MAX_COUNTER_DIGITS = 16
 
 
 class KeyVersion(NamedTuple):
@@ -37,7 +38,11 @@ class KeyVersion(NamedTuple):
     value: bytes
     lease: int
     mod_revision: int
-    is_counter: bool = False
+    is_counter: bool | None = False
+    """None if this user may not find out. The cluster then rejects a write to a counter."""
+    is_user_copy: bool = False
+    ttl_ms: int = 0
+    """The TTL of a new lease that replaces `lease`, or 0. In a plan, it is set only if the key needs a new lease."""
 
 
 class RestoreAction(StrEnum):
@@ -52,12 +57,12 @@ class SkipReason(StrEnum):
     """Why a key that differs from the source is left as it is."""
 
     EXPIRED_LEASE = (
-        "the lease has expired, the TTL was removed when the key was deleted or overwritten, or the lease belongs to "
-        "another cluster or another user (which an admin can restore)"
+        "the lease or TTL has ended, or belongs to another cluster or another user (--lease-ttl TIME restores the keys "
+        "with a new TTL)"
     )
     OTHER_LEASE = "another live lease or TTL holds the key now (--include-leased overrides this)"
     COUNTER = "a restore never decreases a counter"
-    COUNTER_CONFLICT = "the counter's name is taken by an ordinary key, or its value is too high to reach"
+    COUNTER_CONFLICT = "a counter and an ordinary key have the same name, or the counter is too high to reach"
     LOCK = "a restore never changes locks and elections"
     USER = "a restore never changes users; use `danube-raft user`"
     TOO_LARGE = "the key or its value exceeds the size limit"
@@ -97,6 +102,8 @@ class RestorePlan:
     counters: dict[str, int] = field(default_factory=dict)
     """The value to advance to, by counter name."""
     skipped: dict[SkipReason, list[bytes]] = field(default_factory=dict)
+    omitted_count: int = 0
+    """The number of skipped keys whose value in the source the cluster lacks."""
     unchanged_count: int = 0
 
     def skip(self, reason: SkipReason, key: bytes) -> None:
@@ -119,10 +126,14 @@ class LeaseRule(NamedTuple):
     """Another cluster's lease ID may name an unrelated lease here. It counts only if the key still has it."""
     include_leased: bool = False
 
+    def has_usable_lease(self, change: KeyRestore) -> bool:
+        """Whether the key had no lease in the source, or can have that lease again."""
+        lease = 0 if change.target is None else change.target.lease
+        return not lease or change.keeps_lease or (self.is_same_cluster and lease in self.alive_leases)
+
     def skip_reason(self, change: KeyRestore) -> SkipReason | None:
         """The reason why the leases forbid this change, if there is one."""
-        lease = 0 if change.target is None else change.target.lease
-        if lease and not change.keeps_lease and not (self.is_same_cluster and lease in self.alive_leases):
+        if change.target is not None and not change.target.ttl_ms and not self.has_usable_lease(change):
             return SkipReason.EXPIRED_LEASE
         if change.detaches_lease and not self.include_leased:
             return SkipReason.OTHER_LEASE
@@ -143,19 +154,24 @@ def build_plan(
     The `unsupported_keys` exist in the source, but are too large to be in `target_versions`.
     """
     plan = RestorePlan()
-    for change in _join_by_key(target_versions, current_versions):
-        key, target, current = change
+    for key, target, current in _join_by_key(target_versions, current_versions):
+        change = KeyRestore(key, target, current)
         if key.startswith(_COUNTER_MARKS_PREFIX) or (only_missing and current is not None):
             # Advancing a counter creates its mark.
             continue
-        if target and current and (target.value, target.lease) == (current.value, current.lease):
+        if target and target.ttl_ms and lease_rule.has_usable_lease(change):
+            change = KeyRestore(key, target._replace(ttl_ms=0), current)
+
+        if (target and target.is_counter) or (current and current.is_counter):
+            _plan_counter_restore(plan, change)
+        elif target and current and (target.value, target.lease) == (current.value, current.lease):
             plan.unchanged_count += 1
         elif target is None and key in unsupported_keys:
             plan.skip(SkipReason.TOO_LARGE, key)
-        elif (target is not None and target.is_counter) or (current is not None and current.is_counter):
-            _plan_counter_restore(plan, change)
         elif reason := _skip_reason(change, lease_rule, max_request_bytes):
             plan.skip(reason, key)
+            if target and (current is None or current.value != target.value):
+                plan.omitted_count += 1
         else:
             plan.changes.append(change)
     return plan
@@ -183,16 +199,26 @@ def _join_by_key(target_versions: Iterable[KeyVersion], current_versions: Iterab
 
 def _plan_counter_restore(plan: RestorePlan, change: KeyRestore) -> None:
     key, target, current = change
-    if (
-        target is None
-        or not target.is_counter
-        or (current is not None and current.is_counter and int(current.value) > int(target.value))
-    ):
+    if target is None:
         plan.skip(SkipReason.COUNTER, key)
-    elif (current is not None and not current.is_counter) or int(target.value) > MAX_ADVANCED_ID:
+        return
+
+    target_id = _parse_counter(target.value)
+    is_name_taken = current is not None and current.is_counter is False
+    current_id = 0 if current is None or is_name_taken else int(current.value)
+    if target_id == current_id:
+        plan.unchanged_count += 1
+    elif target_id is not None and target_id < current_id:
+        plan.skip(SkipReason.COUNTER, key)
+    elif target_id is None or target_id > MAX_ADVANCED_ID or is_name_taken or not target.is_counter:
         plan.skip(SkipReason.COUNTER_CONFLICT, key)
+        plan.omitted_count += 1
     else:
-        plan.counters[key.removeprefix(_COUNTERS_PREFIX).decode()] = int(target.value)
+        plan.counters[key.removeprefix(_COUNTERS_PREFIX).decode()] = target_id
+
+
+def _parse_counter(value: bytes) -> int | None:
+    return int(value) if len(value) <= _MAX_COUNTER_DIGITS and COUNTER_VALUE_PATTERN.fullmatch(value) else None
 
 
 def is_too_large(version: KeyVersion, max_request_bytes: int) -> bool:
@@ -205,9 +231,12 @@ def _skip_reason(change: KeyRestore, lease_rule: LeaseRule, max_request_bytes: i
     for version in (target, current):
         if version is None:
             continue
-        if key.startswith(_USERS_PREFIX) or (key.startswith(_USER_COPIES_PREFIX) and is_user_record(version.value)):
+        if key.startswith(_USERS_PREFIX) or version.is_user_copy:
             return SkipReason.USER
-        if ends_with_lease_id(key, version.lease):
+        if is_lock_entry(key, version.value, version.lease):
+            return SkipReason.LOCK
+        # The session of a candidate outlives its resignation, so a restored key would never expire.
+        if is_etcd_candidate(key, version.lease) and not version.ttl_ms:
             return SkipReason.LOCK
     if target is not None and is_too_large(target, max_request_bytes):
         return SkipReason.TOO_LARGE

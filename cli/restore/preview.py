@@ -9,7 +9,9 @@ from typing import Any
 from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import to_key
 
-from ..output import escape_controls, format_key, format_value, key_to_json, truncate
+from ..audit_records import audit_to_json, format_audit_cells
+from ..output import escape_controls, format_duration, format_key, format_table, format_value, key_to_json, truncate
+from .authors import Author
 from .cluster import RestoreTally
 from .plan import KeyRestore, KeyVersion, RestoreAction, RestorePlan
 from .undo import UndoObstacle
@@ -17,10 +19,13 @@ from .undo import UndoObstacle
 MAX_LISTED_KEYS = 10
 """Keys listed per action or reason. `--dry-run` lists all keys."""
 MAX_VALUE_WIDTH = 40
+_AUTHOR_HEADERS = ("USER", "HOST", "CAUSE", "KEYS", "FIRST KEY", "LAST CHANGE")
 
 
-def format_plan_lines(plan: RestorePlan, undo_obstacles: list[UndoObstacle], *, list_all_keys: bool) -> Iterator[str]:
-    """List the changes and the skipped keys, then their totals, then what prevents an undo."""
+def format_plan_lines(
+    plan: RestorePlan, authors: list[Author], undo_obstacles: list[UndoObstacle], *, list_all_keys: bool
+) -> Iterator[str]:
+    """List the changes and the skipped keys, then all authors, the totals, and what prevents an undo."""
     limit = None if list_all_keys else MAX_LISTED_KEYS
     changes_by_action = _group_by_action(plan)
     for action, changes in changes_by_action.items():
@@ -36,6 +41,10 @@ def format_plan_lines(plan: RestorePlan, undo_obstacles: list[UndoObstacle], *, 
         yield from (f"  {format_key(key)}" for key in keys[:limit])
         yield from _format_omitted_count(len(keys), limit, "to skip")
 
+    if authors:
+        yield "this undoes the changes of:"
+        yield from (f"  {line}" for line in format_table(_AUTHOR_HEADERS, list(map(_format_author, authors))))
+
     totals = ", ".join(f"{len(changes):,} to {action}" for action, changes in changes_by_action.items())
     skipped_count = sum(map(len, plan.skipped.values()))
     yield f"{totals}, {plan.unchanged_count:,} unchanged, {skipped_count:,} skipped"
@@ -43,14 +52,18 @@ def format_plan_lines(plan: RestorePlan, undo_obstacles: list[UndoObstacle], *, 
         yield f"warning: this restore cannot be fully undone, because {reason_text}"
 
 
-def plan_to_json(plan: RestorePlan, undo_obstacles: list[UndoObstacle]) -> dict[str, Any]:
+def plan_to_json(plan: RestorePlan, authors: list[Author], undo_obstacles: list[UndoObstacle]) -> dict[str, Any]:
     """The result of `--dry-run` as JSON."""
     keys_by_action = {
         action.value: [_raw_key_to_json(change.key) for change in changes]
         for action, changes in _group_by_action(plan).items()
     }
     undo_limits = [obstacle.name.lower() for obstacle in undo_obstacles]
-    return keys_by_action | _common_json_fields(plan) | {"undo_limits": undo_limits}
+    author_fields = [
+        audit_to_json(author.last_record) | {"keys": author.key_count, "first_key": _raw_key_to_json(author.first_key)}
+        for author in authors
+    ]
+    return keys_by_action | _common_json_fields(plan) | {"undo_limits": undo_limits, "authors": author_fields}
 
 
 def format_result_lines(plan: RestorePlan, tally: RestoreTally) -> Iterator[str]:
@@ -97,6 +110,11 @@ def _group_by_action(plan: RestorePlan) -> dict[RestoreAction, list[KeyRestore]]
     return changes
 
 
+def _format_author(author: Author) -> list[str]:
+    time, user, host, cause = format_audit_cells(author.last_record)
+    return [user, host, cause, f"{author.key_count:,}", format_key(author.first_key), time]
+
+
 def _format_key_change(change: KeyRestore) -> str:
     values_text = " -> ".join(_format_version(version) for version in (change.current, change.target) if version)
     return f"{change.action}  {format_key(change.key)}  {values_text}"
@@ -104,6 +122,8 @@ def _format_key_change(change: KeyRestore) -> str:
 
 def _format_version(version: KeyVersion) -> str:
     text = truncate(MAX_VALUE_WIDTH, format_value(version.value)[: MAX_VALUE_WIDTH + 1]) or "(empty)"
+    if version.ttl_ms:
+        return f"{text} (new TTL {format_duration(version.ttl_ms)})"
     return f"{text} (lease {version.lease})" if version.lease else text
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain, takewhile
 from typing import NamedTuple
 
@@ -17,11 +17,14 @@ from danube_raft.wire.byte_key import key_bytes
 from ..confirmation import confirm_changes
 from ..exit_codes import FAILED
 from ..migrate import counters
+from ..migrate.key_kinds import user_record_key
+from ..migrate.omissions import fail_for_omissions
 from ..options import Settings
 from ..output import Format, fail, format_key, print_line, show_json, warn, warn_if_incomplete
 from ..progress import ProgressBar
 from ..timestamps import format_time
 from . import preview
+from .authors import summarize_authors
 from .checkpoint import Checkpoint, find_checkpoint_revision
 from .cluster import RestoreScope, RestoreTally, record_to_key_version, write_plan
 from .past_state import Backup, explain_revision_errors
@@ -43,6 +46,8 @@ class RestoreOptions(NamedTuple):
     yes: bool
     identity_file: str | None = None
     before_ms: int | None = None
+    lease_ttl_ms: int | None = None
+    skip_unsupported: bool = False
 
 
 class RestoreSource(NamedTuple):
@@ -53,12 +58,12 @@ class RestoreSource(NamedTuple):
     point_in_time: PointInTime | None
     is_same_cluster: bool = True
     checkpoint: Checkpoint | None = None
-    unsupported_keys: Container[bytes] = ()
+    unsupported_keys: frozenset[bytes] = frozenset()
     is_legacy_checkpoint: bool = False
 
 
 def run_restore(settings: Settings, options: RestoreOptions) -> None:
-    """Run the command. Raises typer.Exit if the user declines or a previewed change is not applied."""
+    """Run the command. Raises typer.Exit if the user declines or a key is left out."""
     is_json = settings.format() is Format.JSON
     with settings.store(raw=True) as store:
         scope = RestoreScope(store, options.prefix, options.exact)
@@ -69,12 +74,13 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
             plan = _plan_restore(scope, source, options)
 
         undo_obstacles = find_undo_obstacles(plan, scope.history_limits(), scope.max_request_bytes)
+        authors = summarize_authors(scope, plan, source.revision if source.is_same_cluster else None)
         point = source.point_in_time
         time_fields = {"revision": point.revision, "latest_revision": point.latest_revision} if point else {}
         if options.dry_run and is_json:
-            show_json(preview.plan_to_json(plan, undo_obstacles) | time_fields)
+            show_json(preview.plan_to_json(plan, authors, undo_obstacles) | time_fields)
         else:
-            plan_lines = preview.format_plan_lines(plan, undo_obstacles, list_all_keys=options.dry_run)
+            plan_lines = preview.format_plan_lines(plan, authors, undo_obstacles, list_all_keys=options.dry_run)
             for text in chain(point.format_lines(options.backup is not None) if point else (), plan_lines):
                 print(text, file=sys.stderr if is_json else sys.stdout)
             sys.stdout.flush()
@@ -112,6 +118,7 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
             f"{tally.failure_count:,} of the previewed changes were not applied; run the command again to review them",
             FAILED,
         )
+    fail_for_omissions(plan.omitted_count, options.skip_unsupported)
 
 
 def _read_source(scope: RestoreScope, options: RestoreOptions) -> RestoreSource:
@@ -126,7 +133,7 @@ def _read_source(scope: RestoreScope, options: RestoreOptions) -> RestoreSource:
             backup.revision,
             point,
             backup.cluster_id == cluster_id,
-            unsupported_keys=backup.unsupported_keys,
+            unsupported_keys=frozenset(filter(scope.covers, backup.unsupported_keys)),
         )
 
     point = None if options.before_ms is None else _find_point_in_time(scope, options.before_ms)
@@ -169,7 +176,14 @@ def _read_key_versions_from_backup(backup: Backup, scope: RestoreScope) -> Itera
     if scope.exact:
         records = takewhile(lambda record: record.key == scope.prefix, records)
     for record in records:
-        yield record_to_key_version(record, backup.is_counter(record.key))
+        user_key = user_record_key(record.key, record.raw or b"")
+        user_record = next(backup.records(user_key), None) if user_key else None
+        is_user_copy = user_record is not None and (user_record.key, user_record.raw) == (user_key, record.raw)
+        version = record_to_key_version(record, backup.is_counter(record.key), is_user_copy)
+        # The keys of any other lease belong to a client that is gone if its lease is.
+        if backup.is_private_lease(record.lease):
+            version = version._replace(ttl_ms=backup.remaining_ttl_ms(record.lease) or 0)
+        yield version
 
 
 def _plan_restore(scope: RestoreScope, source: RestoreSource, options: RestoreOptions) -> RestorePlan:
@@ -181,16 +195,21 @@ def _plan_restore(scope: RestoreScope, source: RestoreSource, options: RestoreOp
     alive_leases = scope.alive_leases() if has_leases else ()
     lease_rule = LeaseRule(alive_leases, source.is_same_cluster, options.include_leased)
 
+    target_versions: Iterable[KeyVersion] = source.versions
+    if ttl_ms := options.lease_ttl_ms:
+        target_versions = (version._replace(ttl_ms=ttl_ms) if version.lease else version for version in source.versions)
+
     with ProgressBar("comparing with the current keys", unit="keys") as progress:
         current_versions = _with_progress(scope.current_versions(), progress)
         plan = build_plan(
-            source.versions,
+            target_versions,
             current_versions,
             lease_rule,
             scope.max_request_bytes,
             only_missing=options.only_missing,
             unsupported_keys=source.unsupported_keys,
         )
+    plan.omitted_count += len(source.unsupported_keys)
     if source.is_legacy_checkpoint:
         plan.skip_deletes(SkipReason.LEGACY_CHECKPOINT)
     return plan

@@ -26,7 +26,6 @@ from danube_raft.node.condition import FULL_DISK, LOW_SPACE
 from danube_raft.wire import permissions
 from danube_raft.wire.arguments import WRITE_ACCESS
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
-from danube_raft.wire.lock_keys import ends_with_lease_id
 from danube_raft.wire.status import CLIENT_CONNECTIONS
 
 from ..diagnostics.checks import LEVELS, CheckResult, run_checks
@@ -36,6 +35,7 @@ from ..diagnostics.survey import Survey, SurveyedNode, Surveyor
 from ..diagnostics.top import SortColumn, collect_load
 from ..json_text import is_json
 from ..migrate.dump_format import Dump
+from ..migrate.key_kinds import is_etcd_candidate, is_lock_entry
 from ..options import parse_duration_ms
 from ..output import format_key
 from . import dump_file, folder_delete
@@ -419,7 +419,9 @@ class UiApi:
                     "To take it from that lease, run `danube-raft restore` with --include-leased"
                 )
             step = Key(key).put(old_record.raw or b"", keep_lease=True)
-        elif ends_with_lease_id(key_bytes(key), old_record.lease):
+        elif is_lock_entry(key_bytes(key), old_record.raw or b"", old_record.lease) or is_etcd_candidate(
+            key_bytes(key), old_record.lease
+        ):
             raise InvalidArgument(
                 "cannot restore this version: the key belongs to a lock or an election, and no client would release it"
             )

@@ -1,7 +1,8 @@
 """Exports a folder and imports a file, in the format of `danube-raft export` and `danube-raft import`.
 
 - `Dump` selects the keys, as for the command line. Each is written under its name in the file, and none is deleted.
-- The writes are those of a restore, so they leave existing leased keys, locks, counters and users alone.
+- The writes are those of a restore, so they leave other leases' keys, locks, counters and users alone. A key with a
+  TTL in the file gets a new lease.
 - The preview returns a revision, which the browser sends back with the file. A key that was written after that revision
   is left alone, so an import overwrites only values that the preview has compared.
 - Export and import have the same limits, because both hold the file in memory. Every export can be imported.
@@ -12,7 +13,6 @@ from __future__ import annotations
 import io
 from collections import defaultdict
 from collections.abc import Mapping
-from itertools import chain
 from typing import Any
 
 from danube_raft.client.sync.store import MetadataStore
@@ -24,6 +24,7 @@ from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import key_bytes, to_key
 
 from ..migrate.dump_format import Dump, format_dump, parse_dump
+from ..migrate.export_source import read_exported_keys
 from ..output import shell_quote
 from ..restore.cluster import RestoreScope
 from ..restore.plan import KeyVersion, LeaseRule, RestorePlan, SkipReason, build_plan
@@ -40,6 +41,7 @@ _IMPORT_SKIP_REASONS: Mapping[SkipReason, str] = {
     SkipReason.OTHER_LEASE: "the existing key has a lease or a TTL, which an import would remove",
     SkipReason.LOCK: "the existing key belongs to a lock or an election",
     SkipReason.COUNTER: "the existing key is a counter",
+    SkipReason.COUNTER_CONFLICT: "the existing key is a counter",
     SkipReason.USER: "the existing key is a user",
 }
 
@@ -48,7 +50,7 @@ def export_folder(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
     """The output of `danube-raft export` for `prefix`, and its number of keys."""
     chunks: list[str] = []
     file_bytes = len("\n")
-    for chunk in format_dump(chain.from_iterable(store.pages(to_key(prefix), consistency="linearizable"))):
+    for chunk in format_dump(read_exported_keys(store, to_key(prefix))):
         file_bytes += len(chunk)
         if file_bytes > MAX_FILE_BYTES or len(chunks) > MAX_FILE_KEYS:
             raise InvalidArgument(
@@ -124,13 +126,13 @@ def _plan_import(
     scope: RestoreScope, user_permissions: EffectivePermissions, dump: Dump
 ) -> tuple[RestorePlan, dict[str, list[bytes]]]:
     """The writes of an import, and the keys that it skips, by reason."""
-    dump.select_entries(scope.max_request_bytes, include_leased=False)
+    dump.reject_oversized_entries(scope.max_request_bytes)
     skipped_keys: dict[str, list[bytes]] = defaultdict(list)
     skipped_keys |= {
         "the key is a counter, which only `danube-raft import` advances": [
             (COUNTERS_PREFIX + name).encode() for name in dump.counters
         ],
-        "the key had a lease or a TTL, so only `danube-raft import --lease-ttl` imports it": dump.skipped_leased_keys,
+        "the file lacks its TTL, so only `danube-raft import --lease-ttl` imports it": dump.pop_entries_without_ttl(),
     }
     for key, reason in dump.rejected_keys.items():
         skipped_keys[reason].append(key_bytes(key))
@@ -139,14 +141,15 @@ def _plan_import(
     for entry in dump.entries.values():
         if user_permissions.find_missing(permissions.write_key(to_key(entry.key), reveals_value=True)) is not None:
             skipped_keys["you lack the permission to read and write the key"].append(entry.key)
-        else:
-            versions.append(KeyVersion(entry.key, entry.value or b"", lease=0, mod_revision=entry.mod_revision))
+        elif entry.ttl_ms != 0:
+            value = entry.value or b""
+            versions.append(KeyVersion(entry.key, value, entry.lease, entry.mod_revision, ttl_ms=entry.ttl_ms or 0))
     versions.sort()
 
     current_versions = scope.current_versions_of([version.key for version in versions])
     plan = build_plan(versions, current_versions, LeaseRule((), is_same_cluster=False), scope.max_request_bytes)
     for skip_reason, keys in plan.skipped.items():
-        skipped_keys[_IMPORT_SKIP_REASONS.get(skip_reason, skip_reason.value)] = keys
+        skipped_keys[_IMPORT_SKIP_REASONS.get(skip_reason, skip_reason.value)] += keys
     return plan, skipped_keys
 
 

@@ -83,7 +83,8 @@ const interruptionNote = ({interruption, unconfirmed}) =>
     `Stopped with ${plural(unconfirmed, "key")} that may not have been written: `,
     renderInlineCode(interruption),
   );
-const resultKind = result => (result.interruption ? "problem" : result.skipped.length ? "warning" : "ok");
+const hasOmissions = ({skipped, users, locks, missing}) => skipped.length || users || locks || missing;
+const resultKind = result => (result.interruption ? "problem" : hasOmissions(result) ? "warning" : "ok");
 
 function offerUndo(folder, {deleted, revision, undo_command}, confirmedCount) {
   const showNotice = addNotice(),

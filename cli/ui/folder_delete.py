@@ -24,7 +24,6 @@ from danube_raft.wire import features
 from danube_raft.wire.arguments import COUNTERS_PREFIX, LEGACY_USERS_PREFIX, RESERVED_PREFIXES
 from danube_raft.wire.byte_key import key_bytes, to_key
 from danube_raft.wire.limits import MAX_READ_RECORDS
-from danube_raft.wire.lock_keys import ends_with_lease_id
 
 from ..diagnostics.space import node_quota_bytes
 from ..key_history import retained_changes
@@ -59,13 +58,10 @@ def preview_delete(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
 
     records = chain.from_iterable(store.pages(scope.prefix, revision=revision, keys_only=True))
     plan = RestorePlan([KeyRestore(version.key, None, version) for version in map(record_to_key_version, records)])
-    leases = {change.key: change.current.lease for change in plan.changes if change.current and change.current.lease}
     caveats = {
-        "held by a lock or an election. Deleting releases it, and Undo does not restore it": [
-            key for key, lease in leases.items() if ends_with_lease_id(key, lease)
-        ],
-        "attached to a lease or a TTL. Undo needs the lease to be alive, and never restores a key with a TTL": [
-            key for key, lease in leases.items() if not ends_with_lease_id(key, lease)
+        "attached to a lease or a TTL. Deleting the key of a lock releases it. Undo needs the lease to be alive, and "
+        "never restores a lock or a key with a TTL": [
+            change.key for change in plan.changes if change.current and change.current.lease
         ],
         "in a folder of counters or users. Counters and users are not deleted": [
             change.key for change in plan.changes if change.key.startswith(_RESERVABLE_PREFIXES)

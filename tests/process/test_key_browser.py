@@ -471,7 +471,7 @@ def test_exported_folder_is_imported_after_preview(page, store, tmp_path):
     expect(dialog.locator("tbody td")).to_have_text(["/flags/beta", MARKUP, '{"enabled": false}'])
     check_layouts(page, "import-preview")
     click(page, "Import 2 keys")
-    expect(page.get_by_role("log")).to_contain_text("Imported flags.json: 1 new, 1 overwritten, 1 unchanged.")
+    expect(page.get_by_role("log")).to_contain_text("Imported flags.json: 1 new, 1 overwritten, 2 unchanged.")
     expect(page.locator("#listed")).to_have_text("4 keys")
     check_layouts(page, "import-done")
     assert {key: store.get(key).raw for key in values} == values

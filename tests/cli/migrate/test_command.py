@@ -3,6 +3,8 @@
 import base64
 import io
 import json
+import os
+import subprocess
 import sys
 
 import pytest
@@ -28,6 +30,10 @@ def dump_entry(key, value):
     return {"key": base64.b64encode(key).decode(), "value": base64.b64encode(value).decode()}
 
 
+def counter_entry(key, value):
+    return dump_entry(key, value) | {"counter": True}
+
+
 def test_etcdctl_dump_is_imported_and_rejected_keys_are_listed(live_node, run_live, tmp_path):
     kvs = [
         *ETCDCTL_OUTPUT["kvs"],
@@ -37,13 +43,15 @@ def test_etcdctl_dump_is_imported_and_rejected_keys_are_listed(live_node, run_li
     ]
     file = tmp_path / "etcd.json"
     file.write_text(json.dumps({**ETCDCTL_OUTPUT, "kvs": kvs}))
-    result = run_live("import", str(file), "-o", "json")
-    assert (result.code, result.json["imported"], result.json["without_lease_ttl"]) == (1, 305, 1)
+    result = run_live("import", str(file))
+    assert (result.code, "--lease-ttl" in result.err, run_live("get", "/fe/a").code) == (2, True, 3)
+    result = run_live("import", str(file), "--skip-unsupported", "-o", "json")
+    assert (result.code, result.json["imported"], result.json["without_lease_ttl"]) == (0, 305, 1)
     rejected = list(result.json["refused"].items())
     assert [key[:11] for key, _ in rejected] == ["/fe/xxxxxxx"]
     assert [reason.split()[-1] for _, reason in rejected] == ["bytes"]
-    out = run_live("import", str(file), "--lease-ttl", "50s").out
-    assert [line[:20] for line in out.splitlines()[:2]] == ["imported: 306", "refused /fe/xxxxxxxx"]
+    code, out, _ = run_live("import", str(file), "--lease-ttl", "50s")
+    assert (code, [line[:20] for line in out.splitlines()[:2]]) == (1, ["imported: 306", "refused /fe/xxxxxxxx"])
     with MetadataStore(live_node.endpoint, raw=True) as store:
         records = {record.key: record for record in store.get_prefix("/fe/")}
         assert [records[f"/fe/{name}"].raw for name in ("a", "empty", "ü", "many/299")] == [
@@ -67,7 +75,9 @@ def test_import_advances_counters_and_never_lowers_them(live_node, run_live, tmp
     """No ID that the old cluster allocated is allocated again."""
     high_id = 63_000_000_000_000  # as in a cluster that was recovered from a backup
     file = tmp_path / "export.json"
-    file.write_text(dump_text(dump_entry(b"/counters/fe-far", b"%d" % high_id), dump_entry(b"/counters/fe/near", b"7")))
+    file.write_text(
+        dump_text(counter_entry(b"/counters/fe-far", b"%d" % high_id), counter_entry(b"/counters/fe/near", b"7"))
+    )
     with MetadataStore(live_node.endpoint) as store:
         for expected in (8, 9):
             result = run_live("import", str(file))
@@ -79,7 +89,9 @@ def test_import_advances_counters_and_never_lowers_them(live_node, run_live, tmp
 @pytest.mark.process
 def test_import_below_level_6_allocates_ids_and_names_its_limit(run, tmp_path):
     file = tmp_path / "export.json"
-    file.write_text(dump_text(dump_entry(b"/counters/far", b"9" * 14), dump_entry(b"/counters/near", b"600000000")))
+    file.write_text(
+        dump_text(counter_entry(b"/counters/far", b"9" * 14), counter_entry(b"/counters/near", b"600000000"))
+    )
     node = RealNode(tmp_path / "data")
     node.release = load_release("0.5.0").variables
     with node, node.store() as store:
@@ -90,13 +102,13 @@ def test_import_below_level_6_allocates_ids_and_names_its_limit(run, tmp_path):
 
 def test_import_rejects_oversized_or_unnamed_counters(run_live, tmp_path):
     file = tmp_path / "export.json"
-    names = [dump_entry(b"/counters/fe-%d" % each, b"9" * digits) for each, digits in enumerate((16, 5_000))]
-    file.write_text(dump_text(*names, dump_entry(b"/counters/", b"1")))
+    names = [counter_entry(b"/counters/fe-%d" % each, b"9" * digits) for each, digits in enumerate((16, 5_000))]
+    file.write_text(dump_text(*names, counter_entry(b"/counters/", b"1")))
     result = run_live("import", str(file), "-o", "json")
     assert (result.code, result.json["imported"], len(result.json["refused"])) == (1, 0, 3)
 
 
-@pytest.mark.parametrize("prefixes", [(b"/users/",), (b"/danube-raft/users/",), (b"/users/", b"/danube-raft/users/")])
+@pytest.mark.parametrize("prefixes", [(b"/danube-raft/users/",), (b"/users/", b"/danube-raft/users/")])
 def test_import_counts_each_user_once_even_if_its_record_is_duplicated(run_live, tmp_path, prefixes):
     file = tmp_path / "export.json"
     file.write_text(dump_text(*(dump_entry(prefix + b"ann", User().to_json()) for prefix in prefixes)))
@@ -113,13 +125,14 @@ def test_import_of_full_export_skips_users_and_locks(live_node, run_live, tmp_pa
         records = run_live("export").json["kvs"]
         store.remove_user("fe")
         own_records = [
-            item for item in records if b"whole" in (key := base64.b64decode(item["key"])) or key == b"/users/fe"
+            item for item in records if b"whole" in (key := base64.b64decode(item["key"])) or key.endswith(b"/users/fe")
         ]
     file = tmp_path / "export.json"
     file.write_text(dump_text(*own_records))
     result = run_live("import", str(file), "--lease-ttl", "1m")
+    assert run_live("import", str(file), "--skip-unsupported").code == 0
     assert (result.code, result.out.splitlines()) == (
-        0,
+        1,
         [
             "imported: 3",
             "skipped, because they are lock holders or waiters: 1",
@@ -129,6 +142,102 @@ def test_import_of_full_export_skips_users_and_locks(live_node, run_live, tmp_pa
     with MetadataStore(live_node.endpoint, raw=True) as store:
         assert store.get_bulk("/whole/lock") == []
         assert [record.raw for record in store.get_prefix("/whole/line")] == [b""]
+
+
+def test_key_that_looks_like_a_counter_or_user_stays_ordinary(run_live, tmp_path):
+    file = tmp_path / "etcd.json"
+    file.write_text(dump_text(dump_entry(b"/counters/page-views", b"41"), dump_entry(b"/users/bo", User().to_json())))
+    result = run_live("import", str(file))
+    assert (result.code, result.out, "next-id NAME" in result.err) == (0, "imported: 2\n", True)
+    assert run_live("put", "/counters/page-views", "42").code == 0
+
+    # The remedy of the warning, for a real counter in a file without marks.
+    assert run_live("delete", "/counters/page-views").code == 0
+    assert run_live("next-id", "page-views").out == "1\n"
+    assert run_live("import", str(file))[::2] == (0, "")
+    assert run_live("next-id", "page-views").out == "42\n"
+
+
+def test_counter_and_ordinary_key_never_replace_each_other(run_live, tmp_path):
+    run_live("next-id", "kind-a")
+    run_live("put", "/counters/kind-b", "text")
+    file = tmp_path / "export.json"
+    ordinary_entry = dump_entry(b"/counters/kind-a", b"9") | {"counter": False}
+    file.write_text(dump_text(ordinary_entry, counter_entry(b"/counters/kind-b", b"9"), dump_entry(b"/kind-c", b"1")))
+    result = run_live("import", str(file), "-o", "json")
+    assert (result.code, result.json["imported"]) == (1, 1)
+    assert result.json["refused"].keys() == {"/counters/kind-a", "/counters/kind-b"}
+    assert (run_live("next-id", "kind-a").out, run_live("get", "/counters/kind-b").out) == ("2\n", '"text"\n')
+
+
+@pytest.mark.process
+def test_export_of_an_earlier_release_is_imported(run_live, live_node, tmp_path):
+    node = RealNode(tmp_path / "data")
+    node.release = load_release("0.10.0").variables
+    with node, node.store() as store, store.lock("/old/lock"):
+        store.allocate_monotonic_id("old", 7)
+        store.put("/counters/old-views", 7)
+        store.put_with_ttl("/old/2", "held", 60_000)
+        assert store.get("/old/2").lease == 2
+        command = (sys.executable, "-m", "danube_raft_cli", "export", "--endpoints", node.endpoint)
+        exported = subprocess.check_output(command, env=os.environ | node.release, cwd=tmp_path, timeout=60)
+    (tmp_path / "old.json").write_bytes(exported)
+    assert run_live("import", str(tmp_path / "old.json")).code == 2
+    assert run_live("import", str(tmp_path / "old.json"), "--lease-ttl", "1m", "--skip-unsupported")[::2] == (0, "")
+    with MetadataStore(live_node.endpoint) as store:
+        assert [(record.key, record.value) for record in store.get_prefix("/old/")] == [("/old/2", "held")]
+        assert (store.allocate_monotonic_id("old"), store.delete("/counters/old-views")) == (8, True)
+
+
+@pytest.mark.process
+def test_holder_of_the_lock_command_is_not_imported(run_live, spawn_cli, tmp_path):
+    export_command = (sys.executable, "-m", "danube_raft_cli", "export", "/command-lock/")
+    exported, _ = spawn_cli("lock", "/command-lock", "--", *export_command).communicate(timeout=60)
+    (tmp_path / "lock.json").write_text(exported)
+    result = run_live("import", str(tmp_path / "lock.json"), "-o", "json")
+    assert (result.code, result.json["imported"], result.json["locks"]) == (1, 0, 1)
+
+
+def test_import_leaves_a_key_with_its_live_lease(run_live, live_node, tmp_path):
+    with MetadataStore(live_node.endpoint) as store, store.election("/live/leader").campaign("b1"):
+        before = store.get_prefix("/live/")
+        (tmp_path / "live.json").write_text(run_live("export", "/live/").out)
+        assert run_live("import", str(tmp_path / "live.json")).code == 0
+        after = store.get_prefix("/live/")
+    assert [(each.lease, each.create_revision) for each in after] == [(before[0].lease, before[0].create_revision)]
+
+
+def test_lease_that_ends_during_export_or_import_stops_neither(run_live, live_node, tmp_path, monkeypatch):
+    read_lease, grant_lease = MetadataStore.lease_time_to_live, MetadataStore.lease_grant
+    with MetadataStore(live_node.endpoint) as store:
+        store.put_with_ttl("/ending/a", 1, 60_000)
+        store.put_with_ttl("/ending/b", 1, 60_000)
+
+        def read_after_expiry(self, lease):
+            store.delete("/ending/a")
+            return read_lease(self, lease)
+
+        def grant_and_expire(self, ttl_ms):
+            lease = grant_lease(self, 60_000)
+            if ttl_ms == 1:
+                self.lease_revoke(lease)
+            return lease
+
+        monkeypatch.setattr(MetadataStore, "lease_time_to_live", read_after_expiry)
+        monkeypatch.setattr(MetadataStore, "lease_grant", grant_and_expire)
+        (tmp_path / "ending.json").write_text(run_live("export", "/ending/").out)
+        store.delete_prefix("/ending/")
+        assert run_live("import", str(tmp_path / "ending.json")).code == 0
+        assert [record.key for record in store.get_prefix("/ending/")] == ["/ending/b"]
+
+
+def test_export_warns_of_ttl_that_it_cannot_read(run_live, live_node):
+    with MetadataStore(live_node.endpoint) as store:
+        revision = store.put_with_ttl("/unread/a", 1, 60_000).revision
+        stale_result = run_live("export", "/unread/", "--consistency", "stale")
+        store.delete("/unread/a")
+    for result in (stale_result, run_live("export", "/unread/", "--revision", str(revision))):
+        assert (result.code, "ttl_ms" in result.json["kvs"][0], "--lease-ttl" in result.err) == (0, False, True)
 
 
 def test_keys_only_dump_is_rejected_without_empty_values_option(live_node, run_live, tmp_path):
@@ -194,6 +303,11 @@ def test_export_output_can_be_imported(live_node, run_live, monkeypatch):
         '{"kvs": [], "count": "all"}',
         '{"kvs": [{"key": "?"}]}',
         '{"kvs": [1]}',
+        '{"kvs": [{"key": "L2E=", "value": "MQ=="}], "kvs": []}',
+        '{"kvs": [{"key": "L2E=", "value": "MQ==", "value": "Mg=="}]}',
+        '{"kvs": [{"key": "L2E=", "value": "MQ==", "ttl_ms": 5}]}',
+        '{"kvs": [{"key": "L2E=", "value": "MQ==", "lease": 1, "ttl_ms": -5}]}',
+        '{"kvs": [{"key": "L2E=", "value": "MQ==", "counter": "false"}]}',
     ],
 )
 def test_invalid_dump_is_usage_error(run, tmp_path, text):

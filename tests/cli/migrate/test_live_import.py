@@ -90,6 +90,20 @@ def test_follow_option_copies_etcd_changes_until_ctrl_c(spawn_cli, live_node, et
         assert [(each.key, each.raw) for each in target_store.get_prefix("/if/")] == [("/if/a", b"2")]
 
 
+def test_role_that_is_not_copied_fails_the_import(run_live, live_node, etcd):
+    address, source_store, _ = etcd
+    source_store.add_role("taken")
+    try:
+        with MetadataStore(live_node.endpoint) as target_store:
+            target_store.add_role("taken")
+            target_store.grant_permission("taken", "read", "/other")
+        result = run_live("import", "--from-etcd", address)
+        assert (result.code, "everything is here but some users or roles" in result.out) == (1, True)
+        assert run_live("import", "--from-etcd", address, "--skip-unsupported").code == 0
+    finally:
+        source_store.remove_role("taken")
+
+
 def test_import_from_the_same_cluster_is_rejected(run, etcd):
     address, _, endpoint = etcd
     result = run("import", "--from-etcd", address, "--follow", "--endpoints", endpoint)

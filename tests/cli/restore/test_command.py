@@ -20,6 +20,7 @@ from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft_cli.restore import procedure
 from danube_raft_cli.restore.checkpoint import Checkpoint
+from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.etcd import etcd_files
 from tests.support.nodes.real_node import embedded_node
 
@@ -95,6 +96,9 @@ def test_restore_creates_new_revisions_that_watchers_receive(run_live, store, pr
         f"create  {prefix}\\xff  \\x00\\r\\n",
         f"change  {prefix}changed  wrong -> changed",
         f"delete  {prefix}new  new",
+        "this undoes the changes of:",
+        ANY,
+        ANY,
         "2 to create, 1 to change, 1 to delete, 1 unchanged, 0 skipped",
         "restored: 2 created, 1 changed, 1 deleted, 0 skipped",
     ]
@@ -183,10 +187,69 @@ def test_restoring_keys_of_another_lease_requires_include_leased_option(run_live
     expected = read_state(store, prefix)
     store.put(prefix + "config", b"bad")
     result = run_live("restore", prefix, "--revision", revision, "-y")
-    assert (result.code, read_state(store, prefix), "undone" in result.out) == (0, expected, False)
+    assert (result.code, read_state(store, prefix), "undone" in result.out) == (1, expected, False)
     assert f"(--include-leased overrides this):\n  {prefix}leader\n  {prefix}members/b\n" in result.out
     result = run_live("restore", prefix, "--revision", revision, "-y", "--include-leased")
     assert (result.code, read_state(store, prefix), "cannot be fully undone" in result.out) == (0, original_state, True)
+
+
+def test_preview_sums_up_every_user_whose_changes_it_undoes(run, tmp_path, monkeypatch):
+    keys = ClusterKeys(tmp_path / "cluster.key")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(keys.write_admin(tmp_path / "admin.key")))
+    with (
+        embedded_node(tmp_path / "data", cluster_key_file=str(keys.path)) as node,
+        MetadataStore(node.endpoint) as admin,
+    ):
+        monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", node.endpoint)
+        for name in ("alice", "bob", "carol"):
+            assert run("user", "add", name, "--write", "/c/").code == 0
+        admin.put_many({f"/c/{number:02}": 0 for number in range(32)})
+        command = ("restore", "/c/", "--revision", str(admin.revision()))
+        with MetadataStore(node.endpoint, key_file="alice.key") as alice:
+            alice.put_many({f"/c/{number:02}": 1 for number in range(30)})
+        with MetadataStore(node.endpoint, key_file="bob.key") as bob:
+            bob.put("/c/29", 2)
+        with MetadataStore(node.endpoint, key_file="carol.key") as carol:
+            carol.delete("/c/30")
+        admin.put("/c/31", 0)
+
+        def read_authors(*options):
+            authors = run(*command, *options, "--dry-run", "-o", "json").json["authors"]
+            return [(author["user"], author["keys"], author["first_key"]) for author in authors]
+
+        assert read_authors() == [("carol", 1, "/c/30"), ("bob", 1, "/c/29"), ("alice", 30, "/c/00")]
+        assert read_authors("--key-file", "bob.key") == [(None, 31, "/c/00")]
+        assert ["bob", "127.0.0.1", "request", "1", "/c/29", ANY] in map(
+            str.split, run(*command, "-y").out.splitlines()
+        )
+
+
+def test_restore_tells_a_users_copy_from_an_applications_key(run, other_node, tmp_path):
+    endpoint, store = other_node
+    store.set_user("real", read=["/a"])
+    store.put("/users/own", store.get("/users/real").raw)
+    revision, backup = str(store.revision()), str(tmp_path / "backup.snap")
+    run("snapshot", "save", backup, "--endpoints", endpoint)
+    store.remove_user("real")
+    for source in (("--revision", revision), ("--from", backup)):
+        store.delete("/users/own")
+        result = run("restore", "/users/", *source, "-y", "-o", "json", "--endpoints", endpoint)
+        assert (result.json["skipped"], list(read_state(store, "/users/"))) == (
+            {"user": ["/users/real"]},
+            ["/users/own"],
+        )
+
+
+def test_resigned_etcd_candidate_does_not_return_to_its_session(run_live, store, prefix):
+    lease = store.lease_grant(3_600_000, lease=0x694D77AA9E38260F)
+    candidate, registration = f"{prefix}{lease:x}", f"{prefix}{lease}"
+    store.put_many({candidate: b"b1", registration: b"b1:80"}, lease=lease)
+    revision = str(store.revision())
+    store.delete_prefix(prefix)
+    result = run_live("restore", prefix, "--revision", revision, "--lease-ttl", "1m", "-y", "-o", "json")
+    assert (result.code, result.json["skipped"]) == (1, {"lock": [candidate]})
+    assert read_state(store, prefix) == {registration: (b"b1:80", lease)}
 
 
 def test_restore_names_key_whose_write_fails_and_restores_the_others(run_live, store, prefix, monkeypatch):
@@ -218,6 +281,12 @@ def test_restore_skips_key_with_oversized_value_in_etcd_backup(run_live, store, 
     store.put(prefix + "large", b"small")
     result = run_live("restore", prefix, "--from", str(file.save()), "-y", "-o", "json")
     assert (result.json["skipped"], store.count(prefix)) == ({"too_large": [prefix + "large"]}, 1)
+    store.delete(prefix + "large")
+    for command in (("export",), ("restore", "-y")):
+        arguments = (*command, "--from", str(file.save()))
+        assert run_live(*arguments, prefix).code == 1
+        assert run_live(*arguments, prefix, "--skip-unsupported").code == 0
+        assert run_live(*arguments, prefix + "other").code == 0
 
 
 def test_backup_key_that_later_became_a_counter_is_skipped(run, other_node, tmp_path):
@@ -228,7 +297,8 @@ def test_backup_key_that_later_became_a_counter_is_skipped(run, other_node, tmp_
     backup = str(tmp_path / "backup.snap")
     run("snapshot", "save", backup, "--endpoints", endpoint)
     options = ("--from", backup, "--revision", revision, "-y", "-o", "json", "--endpoints", endpoint)
-    assert run("restore", "/counters/", *options).json["skipped"] == {"counter": ["/counters/x"]}
+    result = run("restore", "/counters/", *options)
+    assert (result.code, result.json["skipped"]) == (1, {"counter_conflict": ["/counters/x"]})
 
 
 def test_restore_never_lowers_counters_or_changes_users(run, other_node):
@@ -242,7 +312,8 @@ def test_restore_never_lowers_counters_or_changes_users(run, other_node):
     store.put("/counters/ordinary", b"9")
     store.remove_user("removed")
     result = run("restore", "", "--revision", revision, "-y", "-o", "json", "--endpoints", endpoint)
-    assert (result.code, result.json["skipped"]["counter"]) == (0, ["/counters/new", "/counters/old"])
+    assert (result.code, result.json["skipped"]["counter"]) == (1, ["/counters/new", "/counters/old"])
+    assert run("restore", "/counters/", "--revision", revision, "-y", "--endpoints", endpoint).code == 0
     assert [store.allocate_monotonic_id(name) for name in ("old", "new")] == [11, 4]
     assert (store.get("/counters/ordinary").raw, store.users(), store.count("/users/")) == (b"7", {}, 0)
 
@@ -378,7 +449,7 @@ def test_etcd_snapshot_can_be_restored_and_exported(run, other_node, tmp_path):
     assert {base64.b64decode(each["key"]): base64.b64decode(each["value"]) for each in dump["kvs"]} == {
         key_bytes(key): value for key, value, *_ in records
     }
-    assert run("restore", "", "--from", str(file), "-y", "--endpoints", endpoint).code == 0
+    assert run("restore", "", "--from", str(file), "-y", "--skip-unsupported", "--endpoints", endpoint).code == 0
     expected = {key: (value, 0) for key, value, _, _, _, lease, _ in records if not lease}
     assert read_state(store, "") == expected != {}
 

@@ -18,7 +18,7 @@ from danube_raft.offline.recover import create_cluster, read_snapshot
 from danube_raft.storage.recovered_dir import RecoveredDir
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft_cli.restore import procedure
-from tests.support.kv.restore_model import TTL_S, Model, contents
+from tests.support.kv.restore_model import NEW_LEASE, TTL_S, Model, contents
 from tests.support.nodes.real_node import embedded_node, until
 from tests.support.suite.seeds import is_long_run, series
 
@@ -37,6 +37,7 @@ class SavedBackup(NamedTuple):
     revision: int
     migration_count: int
     """The number of migrations before the backup; 0 for a file of etcd."""
+    ttl_leases: frozenset[int] = frozenset()
 
 
 def records_to_dict(records):
@@ -160,7 +161,11 @@ class Scenario:
     def save_backup(self):
         path = self._directory / f"backup{next(self._numbers)}.snap"
         assert self._run_command("snapshot", "save", path).code == 0
-        self.backups.append(SavedBackup(path, self.model.oldest, self.model.revision, self.migration_count))
+        self.backups.append(
+            SavedBackup(
+                path, self.model.oldest, self.model.revision, self.migration_count, frozenset(self.model.ttl_leases)
+            )
+        )
 
     # ---------------------------------------------------------------- reads of the past
 
@@ -179,7 +184,7 @@ class Scenario:
                 model.states[revision] if revision >= model.oldest else None,
                 True,
             )
-        path, oldest, revision, migration_count = self.rng.choice(self.backups[-3:])
+        path, oldest, revision, migration_count, _ = self.rng.choice(self.backups[-3:])
         options = ("--from", path)
         if self.rng.random() < 0.7:
             revision = self._random_revision(oldest, revision)
@@ -249,16 +254,24 @@ class Scenario:
             result = self._run_command(*command, "--yes")
             assert (result.code != 0, result.out, "compacted" in result.err) == (True, "", True), options
             return
-        changes, skipped = model.plan(target_state, prefix, is_same_cluster=is_same_cluster, **flags)
+        known_ttls = next((backup.ttl_leases for backup in self.backups if backup.path in options), ())
+        changes, skipped = model.plan(
+            target_state, prefix, is_same_cluster=is_same_cluster, known_ttls=known_ttls, **flags
+        )
+        has_omissions = any(
+            key in target_state and (key not in model.state or model.state[key].value != target_state[key].value)
+            for key in skipped
+        )
         preview = self._run_command(*command, "--dry-run").json
         assert {key: reason for reason, keys in preview["skipped"].items() for key in encode_keys(keys)} == skipped
         assert encode_keys(preview["create"] + preview["change"] + preview["delete"]) == set(changes)
         start_revision = model.revision
-        is_undisturbed = self._apply(command, changes, rng.choice((None, None, self.end_lease, self.transact)))
+        interference = rng.choice((None, None, self.end_lease, self.transact))
+        is_undisturbed = self._apply(command, changes, interference, has_omissions)
         if is_undisturbed and not preview["undo_limits"]:
             self._undo(start_revision)
 
-    def _apply(self, command, changes, interference):
+    def _apply(self, command, changes, interference, has_omissions=False):
         """Run a restore, with another client's write after the preview. Returns whether there was no such write."""
         model, previewed_state = self.model, self.model.state
         self._monkeypatch.setattr(procedure, "confirm_changes", lambda _: interference and interference())
@@ -266,10 +279,10 @@ class Scenario:
         is_undisturbed, failed_keys = model.state is previewed_state, set()
         for key, new in changes.items():
             old = previewed_state.get(key)
-            if model.state.get(key) != old or (new and new[1] not in (0, old and old.lease, *model.leases)):
+            if model.state.get(key) != old or (new and new[1] not in (0, NEW_LEASE, old and old.lease, *model.leases)):
                 failed_keys.add(key)
         reported_keys = encode_keys(result.json["conflicts"] + [each["key"] for each in result.json["rejected"]])
-        assert (reported_keys, result.code) == (failed_keys, int(bool(failed_keys))), (
+        assert (reported_keys, result.code) == (failed_keys, int(bool(failed_keys) or has_omissions)), (
             "previewed changes that were not applied"
         )
         self._apply_to_model({key: new for key, new in changes.items() if key not in failed_keys})
@@ -281,7 +294,11 @@ class Scenario:
         with self.store.watch("/", from_revision=self.model.revision + 1) as watch:
             for event in islice(watch, len(changes)):
                 key = key_bytes(event.key)
-                self.model.write({key: changes.pop(key)})
+                new = changes.pop(key)
+                if new and new[1] == NEW_LEASE:
+                    new = new[0], event.record.lease
+                    self.model.leases.add(event.record.lease)
+                self.model.write({key: new})
 
     def _undo(self, revision):
         """Check that a restore without a warning can be undone, and undo half of them."""

@@ -330,11 +330,20 @@ def test_restore_rejects_key_now_attached_to_different_live_lease(api, store):
 def test_restore_rejects_released_lock_key(api, store):
     lease = store.lease_grant(60_000)
     key = f"/ui/lock/{lease}"
-    old_revision = store.put(key, b"1", lease=lease).revision
+    old_revision = store.try_lock("/ui/lock", lease).token
     store.delete(key)
     with pytest.raises(DanubeRaftError, match="belongs to a lock"):
         api.restore({"key": key, "at": str(old_revision)})
     assert store.get(key) is None
+
+
+def test_restore_returns_registration_named_after_its_lease(api, store):
+    lease = store.lease_grant(60_000)
+    key = f"/ui/service/{lease}"
+    old_revision = store.put(key, b"host:80", lease=lease).revision
+    store.delete(key)
+    api.restore({"key": key, "at": str(old_revision)})
+    assert (store.get(key).raw, store.get(key).lease) == (b"host:80", lease)
 
 
 def test_restore_does_not_decrease_a_counter(api, store):

@@ -4,6 +4,7 @@ import base64
 import gzip
 import json
 import random
+import re
 from itertools import islice
 
 import pytest
@@ -25,7 +26,7 @@ from tests.support.suite.seeds import series
 SEEDS = series(8, long=40)
 HOUR_MS = 3_600_000
 TTL = -1
-"""Stands in the model for the private lease of a key with a TTL."""
+"""Stands in the model for the private lease of a key with a TTL, and for a lease that an import has granted."""
 
 
 @pytest.fixture
@@ -159,13 +160,16 @@ def test_folder_delete_and_undo_match_model(api, store, seed):
 def test_export_and_import_match_model(api, store, seed):
     model = Model(store, seed)
     model.write_randomly(30)
-    exported, file = model.below(b"/m/a"), upload(api.export_folder({"prefix": "/m/a"})["text"].encode())
+
+    def read_states():
+        return {key_bytes(record.key): (record.raw, record.lease) for record in store.get_prefix("/m/a")}
+
+    exported, file = read_states(), upload(api.export_folder({"prefix": "/m/a"})["text"].encode())
     model.write_randomly(30)
-    values = {key: value for key, (value, lease) in exported.items() if not lease}
 
     def writable_keys():
-        current_states = {key: model.keys.get(key, (None, 0)) for key in values}
-        return {key for key, (value, lease) in current_states.items() if value != values[key] and not lease}
+        current = dict.fromkeys(exported, (None, 0)) | read_states()
+        return {key for key, state in exported.items() if current[key] != state and current[key][1] in (0, state[1])}
 
     preview = api.preview_import({**file, "prefix": "/m/a/"})
     model.check()
@@ -175,13 +179,16 @@ def test_export_and_import_match_model(api, store, seed):
 
     touched_keys = model.write_randomly(model.rng.choice([0, 10]))
     written_keys = writable_keys() - (touched_keys & model.keys.keys())
-    unchanged_keys = {key for key in values if model.keys.get(key) == (values[key], 0)}
+    unchanged_keys = {key for key, _ in exported.items() & read_states().items()}
     result = api.import_file(confirm(preview, **file))
     assert result["overwritten"] == len(written_keys & model.keys.keys())
     assert result["created"] == len(written_keys - model.keys.keys())
     assert result["unchanged"] == len(unchanged_keys)
     assert listed_keys(*result["skipped"]) == sorted(exported.keys() - written_keys - unchanged_keys)
-    model.keys |= {key: (values[key], 0) for key in written_keys}
+    for key in written_keys:
+        value, lease = exported[key]
+        _, current_lease = model.keys.get(key, (None, 0))
+        model.keys[key] = value, current_lease or (lease and TTL)
     model.check()
 
 
@@ -257,7 +264,7 @@ def test_locks_are_not_restored_and_counters_are_not_deleted(api, store):
     store.put("/plain", b"1")
     preview = api.preview_delete({"prefix": "/"})
     assert [(group["reason"].split(".")[0], group["count"]) for group in preview["caveats"]] == [
-        ("held by a lock or an election", 1),
+        ("attached to a lease or a TTL", 1),
         ("in a folder of counters or users", 2),
     ]
     result = api.delete_folder(confirm(preview, prefix="/"))
@@ -293,9 +300,10 @@ def test_import_selects_the_same_keys_as_command_line(api, store, run_live, tmp_
     document = json.loads(dump_of({b"/f/plain": b"1", b"/f/leased": b"1", b"/f/large": large_value, b"": b"1"}))
     for item in document["kvs"]:
         item["lease"] = 0 if item["key"] == base64.b64encode(b"/f/plain").decode() else 7
+    document["kvs"][2]["ttl_ms"] = HOUR_MS
     (tmp_path / "keys.json").write_text(json.dumps(document))
     preview = api.preview_import(upload((tmp_path / "keys.json").read_bytes()))
-    summary = json.loads(run_live("import", str(tmp_path / "keys.json"), "--output", "json").out)
+    summary = json.loads(run_live("import", str(tmp_path / "keys.json"), "--skip-unsupported", "-o", "json").out)
     assert (preview["created"]["count"], summary["imported"], summary["without_lease_ttl"]) == (1, 1, 1)
     leased, *rejected = preview["skipped"]
     assert list(listed_keys(leased)) == [b"/f/leased"]
@@ -308,7 +316,9 @@ def test_export_and_undo_command_agree_with_command_line(api, store, run_live, m
     store.put(b"/f/\xff", b"\0\xfe", lease=store.lease_grant(HOUR_MS))
     store.put("/f/empty", b"")
     for prefix, count in (("/f/", 2), ("/none/", 0)):
-        assert api.export_folder({"prefix": prefix}) == {"text": run_live("export", prefix).out, "count": count}
+        result = api.export_folder({"prefix": prefix})
+        texts = {re.sub(r'"ttl_ms":35\d{5}', "TTL", text) for text in (result["text"], run_live("export", prefix).out)}
+        assert (len(texts), result["count"], texts.pop().count("TTL")) == (1, count, count // 2)
     assert run_live(*delete(api, "/f/")["undo_command"].split()[1:], "--yes").code == 0
     assert [record.raw for record in store.get_prefix("/f/")] == [b"", b"\0\xfe"]
 
@@ -335,6 +345,7 @@ def test_invalid_or_oversized_file_is_rejected_with_its_cause(api, store, monkey
     for content, cause in (
         (b"", "keys.json is empty"),
         (dump_of({b"/f/a": b"1"})[:-5], "not valid JSON"),
+        (b'{"kvs": [{"key": "L2E="}], "kvs": []}', 'repeats the name "kvs"'),
         (b'{"/f/a": 1}', 'no list "kvs"'),
         (b'{"kvs": [{"key": "/f/a b", "value": ""}]}', "base64"),
         (gzip.compress(dump_of({b"/f/a": b"1"}))[:-5], "gzip file keys.json"),
@@ -355,7 +366,7 @@ def test_invalid_or_oversized_file_is_rejected_with_its_cause(api, store, monkey
 def test_import_names_counters_and_invalid_keys_that_it_skips(api, store):
     store.allocate_monotonic_id("ids")
     values = {b"/counters/new": b"7", b"/counters/ids": b"text", b"/" * 5_000: b"1"}
-    file = upload(dump_of({**values, b"/danube-raft/users/app": b"{}"}))
+    file = upload(dump_of({**values, b"/danube-raft/users/app": b"{}", b"/danube-raft/counters/new": b"{}"}))
     result = api.import_file(confirm(api.preview_import(file), **file))
     assert (result["created"], result["overwritten"], result["users"]) == (0, 0, 1)
     assert listed_keys(*result["skipped"]) == sorted(values)

@@ -9,6 +9,8 @@ from danube_raft.etcd.files import buckets, protobuf
 from danube_raft.etcd.files.bolt_writer import write_bolt
 
 TTL_S = 3_600
+NEW_LEASE = -1
+"""Stands in a plan for a lease that the restore will grant."""
 
 
 class Version(NamedTuple):
@@ -74,8 +76,11 @@ class Model:
             if key.startswith(prefix) and (revision, key) not in self.dropped_deletes
         ]
 
-    def plan(self, target, prefix, *, is_same_cluster, only_missing, include_leased):
-        """The changes of a restore, as for `write`, and the reason for each skipped key."""
+    def plan(self, target, prefix, *, is_same_cluster, known_ttls, only_missing, include_leased):
+        """The changes of a restore, as for `write`, and the reason for each skipped key.
+
+        `known_ttls` are the private leases that the source records.
+        """
         target, current = contents(target, prefix), contents(self.state, prefix)
         live_leases = self.leases | self.ttl_leases if is_same_cluster else ()
         changes, skipped = {}, {}
@@ -84,14 +89,15 @@ class Model:
             if old == new or (only_missing and new):
                 continue
             old_lease, new_lease = old[1] if old else 0, new[1] if new else 0
+            is_lease_gone = old_lease not in (0, new_lease, *live_leases)
             if key in self.lock_keys:
                 skipped[key] = "lock"
-            elif old_lease not in (0, new_lease, *live_leases):
+            elif is_lease_gone and old_lease not in known_ttls:
                 skipped[key] = "expired_lease"
             elif new_lease not in (0, old_lease) and not include_leased:
                 skipped[key] = "other_lease"
             else:
-                changes[key] = old
+                changes[key] = (old[0], NEW_LEASE) if is_lease_gone else old
         return changes, skipped
 
     def migrate(self, path, compaction, drops_deletes):

@@ -1,0 +1,22 @@
+"""The exit code of `import`, `export` and `restore`: 0 only if nothing was left out, or the user has asked for that."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from ..exit_codes import FAILED
+from ..options import option_without_env
+from ..output import fail
+
+SKIP_OPTION = "--skip-unsupported"
+SkipUnsupportedOption = Annotated[
+    bool, option_without_env(None, "Leave out what cannot be copied, and still exit with code 0.", SKIP_OPTION)
+]
+
+
+def fail_for_omissions(omitted_count: int, skip_unsupported: bool) -> None:
+    """Exit with an error if keys, users or roles were left out. The caller has already listed them."""
+    if omitted_count and not skip_unsupported:
+        fail(
+            f"the copy is incomplete: {omitted_count:,} left out, as listed. To accept that, pass {SKIP_OPTION}", FAILED
+        )
