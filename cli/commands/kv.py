@@ -28,7 +28,14 @@ import typer
 from danube_raft.errors import PermissionDenied
 
 from ..exit_codes import FAILED, NOT_FOUND
-from ..json_text import NonFiniteNumberError, RepeatedNameError, dump_json, is_json, parse_float_literal, parse_input_json
+from ..json_text import (
+    NonFiniteNumberError,
+    RepeatedNameError,
+    dump_json,
+    is_json,
+    parse_float_literal,
+    parse_input_json,
+)
 from ..lease_id import resolve_lease_id
 from ..options import (
     ConsistencyOption,
