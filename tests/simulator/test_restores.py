@@ -261,6 +261,10 @@ def test_rebuilt_host_that_replaces_nothing_stops_no_node(backup_id):
     assert not rebuilt.put("/a")
     assert world.call(rebuilt.serving_node, "get", "/a")[0] == NoLeader.code
 
+    hosts[0].stop()
+    world.run_for(LONG_WAIT_MS)
+    assert not rebuilt.put("/a"), "the other cluster only lacks a leader"
+
 
 @pytest.mark.parametrize("has_served", [True, False])
 def test_restore_of_another_backup_does_not_serve(has_served):

@@ -419,9 +419,11 @@ class Discovery(Collaborator):
                 info.cluster_id,
             )
         elif info.initialised and address in self._queried_addresses and not self._is_alternative_address(address):
-            is_rival = info.leader_id != 0 and self._may_be_split(core, address, info)
-            blocks_requests = is_rival and self._must_not_serve_beside(address, info)
             previous = self._foreign_seeds.get(address)
+            # This cluster must not serve its own data during each election of the other.
+            was_blocking = previous is not None and previous.blocks_requests
+            is_rival = (info.leader_id != 0 or was_blocking) and self._may_be_split(core, address, info)
+            blocks_requests = is_rival and self._must_not_serve_beside(address, info)
             expires_at = now + MAX_SEED_REPLY_AGE_MS
             self._foreign_seeds[address] = _ForeignSeed(info.cluster_id, is_rival, blocks_requests, expires_at)
             if previous is None or (previous.cluster_id, previous.is_rival) != (info.cluster_id, is_rival):
