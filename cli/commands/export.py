@@ -54,17 +54,18 @@ def export(
 
     if backup is not None:
         source = Backup(backup, revision, identity)
-        _print_dump(source.exported_keys(prefix), lambda: 0)
+        _print_dump(source.exported_keys(prefix), source.cluster_id, lambda: 0)
         omitted_count = sum(key.startswith(key_bytes(prefix)) for key in source.unsupported_keys)
         fail_for_omissions(omitted_count, skip_unsupported)
         return
 
     with explain_consistency(consistency, "export"), settings.store() as store, explain_revision_errors(revision):
         keys = read_exported_keys(store, prefix, revision, consistency)
-        _print_dump(keys, lambda: 0 if revision else store.count(prefix, consistency=consistency))
+        cluster_id = store.status()["cluster_id"]
+        _print_dump(keys, cluster_id, lambda: 0 if revision else store.count(prefix, consistency=consistency))
 
 
-def _print_dump(keys: Iterator[ExportedKey], fetch_total_key_count: Callable[[], int]) -> None:
+def _print_dump(keys: Iterator[ExportedKey], cluster_id: int, fetch_total_key_count: Callable[[], int]) -> None:
     """Print the listing. Nothing is printed if the first page fails."""
     from ..migrate.dump_format import format_dump
 
@@ -82,7 +83,7 @@ def _print_dump(keys: Iterator[ExportedKey], fetch_total_key_count: Callable[[],
 
     # On a terminal, the keys themselves show the progress.
     with nullcontext() if sys.stdout.isatty() else progress:
-        for chunk in format_dump(with_progress()):
+        for chunk in format_dump(with_progress(), cluster_id):
             sys.stdout.write(chunk)
     print_line("")
     if no_ttl_count:

@@ -71,7 +71,7 @@ def import_(
     nothing is imported without --lease-ttl or --skip-unsupported. Users and locks are not imported from a file. Exit
     code 1 if anything is left out or missing from the file.
 
-    Counters are preserved, so `next-id` never returns an ID that the source cluster has already allocated.
+    The counters that the file marks are preserved, so `next-id` never returns an ID that the source has allocated.
     """
     from danube_raft.errors import InvalidArgument
 
@@ -112,19 +112,22 @@ def import_(
                 dump.reject_oversized_entries(dump_format.read_request_limit(store.status()))
             dump_import.reconcile_counters(store, dump)
             progress.start_phase("importing", len(dump.entries), "keys")
-            dump_import.write_entries(store, list(dump.entries.values()), ttl_ms, progress)
+            dump_import.write_entries(store, dump, ttl_ms, progress)
         if dump.counters:
             progress.start_phase("advancing counters")
             counters.advance_counters(settings, dump.counters)
 
     _print_summary(dump, len(keys_without_ttl), settings.format())
-    if unproven_keys := dump.possible_counters & dump.entries.keys():
+    # etcd has no counters.
+    unproven_keys = set() if dump.is_from_etcdctl else dump.possible_counters & dump.entries.keys()
+    if unproven_keys:
         warn(
             f"imported as ordinary keys, because the file does not mark them as counters: {len(unproven_keys):,}, such "
             f"as {min(map(format_key, unproven_keys))}. To import /counters/NAME as a counter, delete the key, run "
             "`danube-raft next-id NAME`, and import the file again"
         )
-    fail_for_omissions(len(dump.rejected_keys) + len(dump.users) + dump.lock_key_count, skip_unsupported)
+    omitted_count = len(dump.rejected_keys) + len(dump.users) + dump.lock_key_count + len(unproven_keys)
+    fail_for_omissions(omitted_count, skip_unsupported)
     if dump.missing_key_count:
         raise typer.Exit(FAILED)
 

@@ -8,6 +8,7 @@ empty. With --limit, `count` is still the total number of keys.
 
 Only `export` writes two fields, and only if it could read them. `ttl_ms` is the remaining TTL of the key's lease.
 `counter` states whether a key with the form of a counter is one. Without that field, the marks in the file decide.
+A file with leases also has the `cluster_id` that they belong to.
 
 `Dump` decides which keys of a file are imported, for both the command line and the web UI: `parse_dump` applies the
 rules that depend only on the file, and `reject_oversized_entries` applies the rest. Every other key is either counted
@@ -72,6 +73,9 @@ class Dump:
     """Lock holders and waiters. They are skipped, because no client would release them in another cluster."""
     missing_key_count: int = 0
     """Keys that are included in `count` but were cut off by --limit."""
+    cluster_id: object = None
+    """The cluster that has issued the lease IDs, if the file names it."""
+    is_from_etcdctl: bool = False
 
     def classify_entry(
         self, entry: KeyChange, is_counter: bool | None, reserved_values: Mapping[str | bytes, bytes | None]
@@ -139,10 +143,11 @@ class Dump:
             self.counters[name] = max(int(value), self.counters.get(name, 0))
 
 
-def format_dump(keys: Iterable[ExportedKey]) -> Iterator[str]:
+def format_dump(keys: Iterable[ExportedKey], cluster_id: int) -> Iterator[str]:
     """Yield the dump of `keys` in chunks, without a final newline. No chunk precedes the first key."""
     key_count = 0
     header = '{"kvs":['
+    trailer = ""
     for record, ttl_ms, is_counter in keys:
         fields: dict[str, str | int] = {
             "key": base64.b64encode(key_bytes(record.key)).decode(),
@@ -153,13 +158,14 @@ def format_dump(keys: Iterable[ExportedKey]) -> Iterator[str]:
         }
         if record.lease:
             fields["lease"] = record.lease
+            trailer = f',"cluster_id":{cluster_id}'
         if ttl_ms is not None:
             fields["ttl_ms"] = ttl_ms
         if is_counter is not None:
             fields["counter"] = is_counter
         yield ("," if key_count else header) + compact_json(fields)
         key_count += 1
-    yield f'{"" if key_count else header}],"count":{key_count}}}'
+    yield f'{"" if key_count else header}],"count":{key_count}{trailer}}}'
 
 
 def parse_dump(data: bytes, file: str, empty_values: bool) -> Dump:
@@ -182,12 +188,18 @@ def parse_dump(data: bytes, file: str, empty_values: bool) -> Dump:
             "really are empty"
         )
 
-    dump = Dump(missing_key_count=_count_missing_keys(document, len(kvs)))
+    dump = Dump(
+        missing_key_count=_count_missing_keys(document, len(kvs)),
+        cluster_id=document.get("cluster_id"),
+        is_from_etcdctl="header" in document,
+    )
     reserved_values: dict[str | bytes, bytes | None] = {
         to_key(entry.key): entry.value for entry, _ in items if has_prefix(to_key(entry.key), RESERVED_PREFIXES)
     }
     for entry, is_counter in items:
-        dump.classify_entry(entry, is_counter, reserved_values)
+        # A key without time left has expired during the export, so it was no longer there to be copied.
+        if entry.ttl_ms != 0:
+            dump.classify_entry(entry, is_counter, reserved_values)
     for key in dump.rejected_keys:
         dump.entries.pop(key, None)
     return dump

@@ -1,7 +1,8 @@
 """Writes the keys of a dump for `danube-raft import`. This cluster assigns new revisions.
 
 - The keys of each original lease share a new lease, so no key that had a lease becomes permanent.
-- A key that still has its original lease here keeps it, because a running client may be renewing that lease.
+- In the cluster that has exported it, a key that still has its lease keeps it, because a client may be renewing that
+  lease. `--lease-ttl` overrides this.
 - A TTL from the file runs from the moment at which its lease is granted. The TTL of `--lease-ttl` is renewed until the
   last key is written.
 """
@@ -16,9 +17,10 @@ from danube_raft.errors import DanubeRaftError, LeaseNotFound, PermissionDenied
 from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import has_prefix, to_key
 from danube_raft.wire.limits import MAX_LEASES_PER_COMMAND
+from danube_raft.wire.lock_keys import ends_with_lease_id
 
 from .key_kinds import find_counters
-from .revision_order import KeyChange, ordering_group, plan_order_preserving_writes, split_into_batches
+from .revision_order import KeyChange, is_queue_item, ordering_group, plan_order_preserving_writes, split_into_batches
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
@@ -57,9 +59,7 @@ def reconcile_counters(store: MetadataStore, dump: Dump) -> None:
             dump.rejected_keys[key] = "it is a counter in the file, but an ordinary key in this cluster"
 
 
-def write_entries(
-    store: MetadataStore, entries: list[KeyChange], renewed_ttl_ms: int | None, progress: ProgressBar
-) -> None:
+def write_entries(store: MetadataStore, dump: Dump, renewed_ttl_ms: int | None, progress: ProgressBar) -> None:
     """Write all keys, starting with the unordered keys in bulk. `renewed_ttl_ms` is the value of `--lease-ttl`."""
 
     def on_key_written(*_: object) -> None:
@@ -68,17 +68,27 @@ def write_entries(
     def raise_error(_: object, error: DanubeRaftError) -> NoReturn:
         raise error
 
+    entries = list(dump.entries.values())
     unordered_puts = ((to_key(entry.key), entry.value) for entry in entries if not ordering_group(entry))
     store.put_many(unordered_puts, on_result=on_key_written, on_error=raise_error)
 
-    kept_keys = _write_keys_that_keep_their_lease(store, [entry for entry in entries if entry.lease])
+    kept_keys: set[bytes] = set()
+    if renewed_ttl_ms is None and dump.cluster_id == store.status()["cluster_id"]:
+        kept_keys = _write_keys_that_keep_their_lease(store, [entry for entry in entries if entry.lease])
     progress.done += len(kept_keys)
 
     writer = _OrderedWriter(store, renewed_ttl_ms)
-    ordered_entries = (entry for entry in entries if ordering_group(entry) and entry.key not in kept_keys)
-    for batch in split_into_batches(plan_order_preserving_writes(ordered_entries)):
+    ordered_entries = [entry for entry in entries if ordering_group(entry) and entry.key not in kept_keys]
+    for batch in split_into_batches(_plan_ordered_writes(ordered_entries)):
         writer.write(batch)
         progress.done = min(len(entries), progress.done + sum(change.value is not None for change in batch))
+
+
+def _plan_ordered_writes(entries: list[KeyChange]) -> list[KeyChange]:
+    """Recreate only the keys that wait in a queue. An interrupted import must not leave any other key deleted."""
+    queued_keys = {key for key, _, lease, *_ in entries if is_queue_item(key) or ends_with_lease_id(key, lease)}
+    changes = plan_order_preserving_writes(entries)
+    return [change for change in changes if change.value is not None or change.key in queued_keys]
 
 
 def _write_keys_that_keep_their_lease(store: MetadataStore, entries: list[KeyChange]) -> set[bytes]:
@@ -88,8 +98,7 @@ def _write_keys_that_keep_their_lease(store: MetadataStore, entries: list[KeyCha
 
     def build_txn(entry: KeyChange) -> Txn:
         key = Key(to_key(entry.key))
-        # etcdctl prints signed IDs.
-        return when(key.has(lease=entry.lease % 2**64)).then(key.put(entry.value, keep_lease=True))
+        return when(key.has(lease=entry.lease)).then(key.put(entry.value, keep_lease=True))
 
     def on_result(_: Txn, is_written: Outcome) -> None:
         entry = next(pending_entries)
@@ -120,7 +129,7 @@ class _OrderedWriter:
         for change in batch:
             if change.lease and change.lease not in self._new_lease_ids:
                 assert change.ttl_ms is not None
-                self._new_lease_ids[change.lease] = self._store.lease_grant(max(1, change.ttl_ms))
+                self._new_lease_ids[change.lease] = self._store.lease_grant(change.ttl_ms)
 
         try:
             self._store.txn(when().then(*map(self._build_step, batch)))

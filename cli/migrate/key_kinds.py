@@ -37,9 +37,14 @@ def is_lock_entry(key: bytes, value: bytes, lease: int) -> bool:
     return ends_with_lease_id(key, lease) and _LOCK_VALUE_PATTERN.fullmatch(value) is not None
 
 
-def is_etcd_candidate(key: bytes, lease: int) -> bool:
-    """Whether the key ends with its generated lease ID in hexadecimal, as in an election of etcd's clients."""
-    return lease >= _MIN_GENERATED_LEASE_ID and ends_with_lease_id(key, lease) and not key.endswith(b"/%d" % lease)
+def can_return_to_lease(key: bytes, value: bytes, lease: int) -> bool:
+    """Whether a deleted key may be attached to its lease again. A lock or an election would wait as long as that lives.
+
+    The session of an etcd client outlives its resignation, and its key ends with a generated lease ID in hexadecimal.
+    """
+    is_hexadecimal = ends_with_lease_id(key, lease) and not key.endswith(b"/%d" % lease)
+    is_etcd_candidate = is_hexadecimal and lease >= _MIN_GENERATED_LEASE_ID
+    return not (is_etcd_candidate or is_lock_entry(key, value, lease))
 
 
 def may_be_counter(key: str | bytes, value: bytes, lease: int) -> bool:

@@ -15,8 +15,9 @@ SkipUnsupportedOption = Annotated[
 
 
 def fail_for_omissions(omitted_count: int, skip_unsupported: bool) -> None:
-    """Exit with an error if keys, users or roles were left out. The caller has already listed them."""
+    """Exit with an error if keys, users or roles were left out. The caller has already reported them."""
     if omitted_count and not skip_unsupported:
         fail(
-            f"the copy is incomplete: {omitted_count:,} left out, as listed. To accept that, pass {SKIP_OPTION}", FAILED
+            f"the copy is incomplete: {omitted_count:,} left out, as reported. To accept that, pass {SKIP_OPTION}",
+            FAILED,
         )

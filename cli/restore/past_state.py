@@ -123,10 +123,10 @@ class Backup:
             is_counter = self.is_counter(record.key) if has_counter_form else None
             yield ExportedKey(record, self.remaining_ttl_ms(record.lease), is_counter)
 
-    def remaining_ttl_ms(self, lease_id: int) -> int | None:
-        """The time that a lease had left when the backup was taken, or None if the backup has no such lease."""
+    def remaining_ttl_ms(self, lease_id: int, cluster_ms: int = 0) -> int | None:
+        """The time that a lease had left in the backup, or at a later time of its cluster; None if it is unknown."""
         lease = self._state_machine.leases.get(lease_id)
-        return None if lease is None else max(0, lease.deadline_ms - self._state_machine.cluster_ms)
+        return None if lease is None else max(0, lease.deadline_ms - max(cluster_ms, self._state_machine.cluster_ms))
 
     def is_private_lease(self, lease_id: int) -> bool:
         """Whether the lease is the TTL of one key, which no client renews."""

@@ -21,9 +21,10 @@ from typing import NamedTuple
 
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.limits import MAX_ADVANCED_ID
+from danube_raft.wire.lock_keys import ends_with_lease_id
 
 from ..migrate.dump_format import fits_request, rejection_reason
-from ..migrate.key_kinds import COUNTER_VALUE_PATTERN, is_etcd_candidate, is_lock_entry
+from ..migrate.key_kinds import COUNTER_VALUE_PATTERN, can_return_to_lease, is_lock_entry
 
 _COUNTERS_PREFIX = COUNTERS_PREFIX.encode()
 _COUNTER_MARKS_PREFIX = COUNTER_MARKER_KEYS_PREFIX.encode()
@@ -63,7 +64,7 @@ class SkipReason(StrEnum):
     OTHER_LEASE = "another live lease or TTL holds the key now (--include-leased overrides this)"
     COUNTER = "a restore never decreases a counter"
     COUNTER_CONFLICT = "a counter and an ordinary key have the same name, or the counter is too high to reach"
-    LOCK = "a restore never changes locks and elections"
+    LOCK = "the key is named after its lease, and may belong to a lock or an election"
     USER = "a restore never changes users; use `danube-raft user`"
     TOO_LARGE = "the key or its value exceeds the size limit"
     LEGACY_CHECKPOINT = "the checkpoint is from release 0.3.0 and may lack keys, so no key is deleted"
@@ -103,7 +104,7 @@ class RestorePlan:
     """The value to advance to, by counter name."""
     skipped: dict[SkipReason, list[bytes]] = field(default_factory=dict)
     omitted_count: int = 0
-    """The number of skipped keys whose value in the source the cluster lacks."""
+    """The number of skipped keys whose value in the source the cluster lacks, or is about to lose."""
     unchanged_count: int = 0
 
     def skip(self, reason: SkipReason, key: bytes) -> None:
@@ -170,11 +171,18 @@ def build_plan(
             plan.skip(SkipReason.TOO_LARGE, key)
         elif reason := _skip_reason(change, lease_rule, max_request_bytes):
             plan.skip(reason, key)
-            if target and (current is None or current.value != target.value):
-                plan.omitted_count += 1
+            plan.omitted_count += _is_omitted(change)
         else:
             plan.changes.append(change)
     return plan
+
+
+def _is_omitted(skipped_change: KeyRestore) -> bool:
+    """Whether the cluster lacks the key's value in the source, or will lose a permanent key when a lease ends."""
+    _, target, current = skipped_change
+    if target is None:
+        return False
+    return current is None or current.value != target.value or bool(current.lease and not target.lease)
 
 
 def _join_by_key(target_versions: Iterable[KeyVersion], current_versions: Iterable[KeyVersion]) -> Iterator[KeyRestore]:
@@ -228,16 +236,22 @@ def is_too_large(version: KeyVersion, max_request_bytes: int) -> bool:
 
 def _skip_reason(change: KeyRestore, lease_rule: LeaseRule, max_request_bytes: int) -> SkipReason | None:
     key, target, current = change
-    for version in (target, current):
-        if version is None:
-            continue
-        if key.startswith(_USERS_PREFIX) or version.is_user_copy:
-            return SkipReason.USER
-        if is_lock_entry(key, version.value, version.lease):
-            return SkipReason.LOCK
-        # The session of a candidate outlives its resignation, so a restored key would never expire.
-        if is_etcd_candidate(key, version.lease) and not version.ttl_ms:
-            return SkipReason.LOCK
+    if key.startswith(_USERS_PREFIX) or any(version.is_user_copy for version in (target, current) if version):
+        return SkipReason.USER
+    if _may_disturb_lock(change):
+        return SkipReason.LOCK
     if target is not None and is_too_large(target, max_request_bytes):
         return SkipReason.TOO_LARGE
     return lease_rule.skip_reason(change)
+
+
+def _may_disturb_lock(change: KeyRestore) -> bool:
+    key, target, current = change
+    # The store cannot tell a leader from a registration, and two leaders would be worse than a key that stays.
+    if current and change.detaches_lease and ends_with_lease_id(key, current.lease):
+        return True
+    if target is None:
+        return False
+    if target.ttl_ms:
+        return is_lock_entry(key, target.value, target.lease)
+    return not can_return_to_lease(key, target.value, target.lease)

@@ -172,6 +172,8 @@ def _reject_future_time(point: PointInTime | None) -> None:
 
 
 def _read_key_versions_from_backup(backup: Backup, scope: RestoreScope) -> Iterator[KeyVersion]:
+    # In its own cluster, a key keeps its deadline, so that a restore revives nothing that has expired.
+    cluster_ms = scope.status["cluster_time_ms"] if backup.cluster_id == scope.status["cluster_id"] else 0
     records = backup.records(scope.prefix)
     if scope.exact:
         records = takewhile(lambda record: record.key == scope.prefix, records)
@@ -182,7 +184,7 @@ def _read_key_versions_from_backup(backup: Backup, scope: RestoreScope) -> Itera
         version = record_to_key_version(record, backup.is_counter(record.key), is_user_copy)
         # The keys of any other lease belong to a client that is gone if its lease is.
         if backup.is_private_lease(record.lease):
-            version = version._replace(ttl_ms=backup.remaining_ttl_ms(record.lease) or 0)
+            version = version._replace(ttl_ms=backup.remaining_ttl_ms(record.lease, cluster_ms) or 0)
         yield version
 
 

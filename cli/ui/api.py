@@ -35,7 +35,7 @@ from ..diagnostics.survey import Survey, SurveyedNode, Surveyor
 from ..diagnostics.top import SortColumn, collect_load
 from ..json_text import is_json
 from ..migrate.dump_format import Dump
-from ..migrate.key_kinds import is_etcd_candidate, is_lock_entry
+from ..migrate.key_kinds import can_return_to_lease
 from ..options import parse_duration_ms
 from ..output import format_key
 from . import dump_file, folder_delete
@@ -419,9 +419,7 @@ class UiApi:
                     "To take it from that lease, run `danube-raft restore` with --include-leased"
                 )
             step = Key(key).put(old_record.raw or b"", keep_lease=True)
-        elif is_lock_entry(key_bytes(key), old_record.raw or b"", old_record.lease) or is_etcd_candidate(
-            key_bytes(key), old_record.lease
-        ):
+        elif not can_return_to_lease(key_bytes(key), old_record.raw or b"", old_record.lease):
             raise InvalidArgument(
                 "cannot restore this version: the key belongs to a lock or an election, and no client would release it"
             )

@@ -50,7 +50,7 @@ def export_folder(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
     """The output of `danube-raft export` for `prefix`, and its number of keys."""
     chunks: list[str] = []
     file_bytes = len("\n")
-    for chunk in format_dump(read_exported_keys(store, to_key(prefix))):
+    for chunk in format_dump(read_exported_keys(store, to_key(prefix)), store.status()["cluster_id"]):
         file_bytes += len(chunk)
         if file_bytes > MAX_FILE_BYTES or len(chunks) > MAX_FILE_KEYS:
             raise InvalidArgument(
@@ -141,7 +141,7 @@ def _plan_import(
     for entry in dump.entries.values():
         if user_permissions.find_missing(permissions.write_key(to_key(entry.key), reveals_value=True)) is not None:
             skipped_keys["you lack the permission to read and write the key"].append(entry.key)
-        elif entry.ttl_ms != 0:
+        else:
             value = entry.value or b""
             versions.append(KeyVersion(entry.key, value, entry.lease, entry.mod_revision, ttl_ms=entry.ttl_ms or 0))
     versions.sort()

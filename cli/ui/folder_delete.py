@@ -60,7 +60,7 @@ def preview_delete(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
     plan = RestorePlan([KeyRestore(version.key, None, version) for version in map(record_to_key_version, records)])
     caveats = {
         "attached to a lease or a TTL. Deleting the key of a lock releases it. Undo needs the lease to be alive, and "
-        "never restores a lock or a key with a TTL": [
+        "restores neither a lock's entry nor a key with a TTL": [
             change.key for change in plan.changes if change.current and change.current.lease
         ],
         "in a folder of counters or users. Counters and users are not deleted": [

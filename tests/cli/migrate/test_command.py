@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from danube_raft import MetadataStore
+from danube_raft.errors import NoLeader
 from danube_raft.kv.users import User
 from tests.support.compatibility.release import load_release
 from tests.support.nodes.real_node import RealNode
@@ -146,12 +147,15 @@ def test_import_of_full_export_skips_users_and_locks(live_node, run_live, tmp_pa
 
 def test_key_that_looks_like_a_counter_or_user_stays_ordinary(run_live, tmp_path):
     file = tmp_path / "etcd.json"
-    file.write_text(dump_text(dump_entry(b"/counters/page-views", b"41"), dump_entry(b"/users/bo", User().to_json())))
-    result = run_live("import", str(file))
-    assert (result.code, result.out, "next-id NAME" in result.err) == (0, "imported: 2\n", True)
+    entries = [dump_entry(b"/counters/page-views", b"41"), dump_entry(b"/users/bo", User().to_json())]
+    file.write_text(json.dumps({"header": ETCDCTL_OUTPUT["header"], "kvs": entries}))
+    assert run_live("import", str(file)) == (0, "imported: 2\n", "")
     assert run_live("put", "/counters/page-views", "42").code == 0
 
-    # The remedy of the warning, for a real counter in a file without marks.
+    # An export without marks may have had a real counter.
+    file.write_text(dump_text(*entries))
+    result = run_live("import", str(file))
+    assert (result.code, "next-id NAME" in result.err) == (1, True)
     assert run_live("delete", "/counters/page-views").code == 0
     assert run_live("next-id", "page-views").out == "1\n"
     assert run_live("import", str(file))[::2] == (0, "")
@@ -207,11 +211,33 @@ def test_import_leaves_a_key_with_its_live_lease(run_live, live_node, tmp_path):
     assert [(each.lease, each.create_revision) for each in after] == [(before[0].lease, before[0].create_revision)]
 
 
+def test_lease_id_of_another_cluster_means_nothing(run_live, live_node, tmp_path):
+    with MetadataStore(live_node.endpoint) as store:
+        store.put_with_ttl("/collision", "target", 60_000)
+        entry = dump_entry(b"/collision", b"1") | {"lease": store.get("/collision").lease, "ttl_ms": 3_600_000}
+        (tmp_path / "other.json").write_text(json.dumps({"kvs": [entry], "cluster_id": 7}))
+        assert run_live("import", str(tmp_path / "other.json")).code == 0
+        assert store.lease_time_to_live(store.get("/collision").lease).left_ms > 60_000
+
+
+def test_interrupted_import_leaves_no_leased_key_deleted(run_live, live_node, tmp_path, monkeypatch):
+    def fail_grant(*_):
+        raise NoLeader("the cluster is down")
+
+    with MetadataStore(live_node.endpoint) as store:
+        store.put_many({f"/interrupted/k{number}": 1 for number in range(200)}, lease=store.lease_grant(60_000))
+        (tmp_path / "keys.json").write_text(run_live("export", "/interrupted/").out)
+        monkeypatch.setattr(MetadataStore, "lease_grant", fail_grant)
+        assert run_live("import", str(tmp_path / "keys.json"), "--lease-ttl", "1m").code != 0
+        assert store.count("/interrupted/") == 200
+
+
 def test_lease_that_ends_during_export_or_import_stops_neither(run_live, live_node, tmp_path, monkeypatch):
     read_lease, grant_lease = MetadataStore.lease_time_to_live, MetadataStore.lease_grant
     with MetadataStore(live_node.endpoint) as store:
         store.put_with_ttl("/ending/a", 1, 60_000)
         store.put_with_ttl("/ending/b", 1, 60_000)
+        store.put_with_ttl("/ending/c", 1, 30_000)
 
         def read_after_expiry(self, lease):
             store.delete("/ending/a")
@@ -219,7 +245,7 @@ def test_lease_that_ends_during_export_or_import_stops_neither(run_live, live_no
 
         def grant_and_expire(self, ttl_ms):
             lease = grant_lease(self, 60_000)
-            if ttl_ms == 1:
+            if ttl_ms <= 30_000:
                 self.lease_revoke(lease)
             return lease
 
@@ -227,8 +253,9 @@ def test_lease_that_ends_during_export_or_import_stops_neither(run_live, live_no
         monkeypatch.setattr(MetadataStore, "lease_grant", grant_and_expire)
         (tmp_path / "ending.json").write_text(run_live("export", "/ending/").out)
         store.delete_prefix("/ending/")
+        store.put("/ending/a", "later")
         assert run_live("import", str(tmp_path / "ending.json")).code == 0
-        assert [record.key for record in store.get_prefix("/ending/")] == ["/ending/b"]
+        assert {each.key: each.value for each in store.get_prefix("/ending/")} == {"/ending/a": "later", "/ending/b": 1}
 
 
 def test_export_warns_of_ttl_that_it_cannot_read(run_live, live_node):

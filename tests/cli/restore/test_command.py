@@ -22,7 +22,7 @@ from danube_raft_cli.restore import procedure
 from danube_raft_cli.restore.checkpoint import Checkpoint
 from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.etcd import etcd_files
-from tests.support.nodes.real_node import embedded_node
+from tests.support.nodes.real_node import embedded_node, until
 
 PREFIX_NUMBERS = count()
 
@@ -250,6 +250,30 @@ def test_resigned_etcd_candidate_does_not_return_to_its_session(run_live, store,
     result = run_live("restore", prefix, "--revision", revision, "--lease-ttl", "1m", "-y", "-o", "json")
     assert (result.code, result.json["skipped"]) == (1, {"lock": [candidate]})
     assert read_state(store, prefix) == {registration: (b"b1:80", lease)}
+
+
+def test_restore_never_takes_a_leaders_key_from_its_lease(run_live, store, prefix):
+    revision = str(store.revision())
+    with store.election(prefix + "leader").campaign(b"b1"):
+        result = run_live("restore", prefix, "--revision", revision, "--include-leased", "-y", "-o", "json")
+        assert (list(result.json["skipped"]), store.count(prefix)) == (["lock"], 1)
+
+
+def test_permanent_key_that_keeps_a_later_ttl_fails_the_restore(run_live, store, prefix):
+    revision = str(store.put(prefix + "a", b"1").revision)
+    store.put_with_ttl(prefix + "a", b"1", 60_000)
+    assert run_live("restore", prefix, "--revision", revision, "-y").code == 1
+
+
+def test_backup_does_not_revive_a_key_that_has_expired(run_live, store, prefix, tmp_path):
+    backup = str(tmp_path / "backup.snap")
+    store.put_with_ttl(prefix + "long", b"1", 3_600_000)
+    store.put_with_ttl(prefix + "short", b"1", 1_500)
+    run_live("snapshot", "save", backup)
+    until(lambda: store.get(prefix + "short") is None, "the expiry")
+    store.delete(prefix + "long")
+    run_live("restore", prefix, "--from", backup, "-y")
+    assert list(read_state(store, prefix)) == [prefix + "long"]
 
 
 def test_restore_names_key_whose_write_fails_and_restores_the_others(run_live, store, prefix, monkeypatch):

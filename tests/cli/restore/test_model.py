@@ -259,8 +259,10 @@ class Scenario:
             target_state, prefix, is_same_cluster=is_same_cluster, known_ttls=known_ttls, **flags
         )
         has_omissions = any(
-            key in target_state and (key not in model.state or model.state[key].value != target_state[key].value)
-            for key in skipped
+            key not in model.state
+            or model.state[key].value != target_state[key].value
+            or (model.state[key].lease and not target_state[key].lease)
+            for key in skipped.keys() & target_state.keys()
         )
         preview = self._run_command(*command, "--dry-run").json
         assert {key: reason for reason, keys in preview["skipped"].items() for key in encode_keys(keys)} == skipped

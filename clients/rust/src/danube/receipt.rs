@@ -7,7 +7,7 @@
 //! - Did a broker make a change? A revision without a receipt is the work of another client.
 //!
 //! Brokers that were built with release 0.3.0 or older write no receipts. Every other broker announces its receipts
-//! with a key that has a TTL, because `danube-raft restore` skips such keys.
+//! with a key that has a TTL, because `danube-raft restore` neither deletes such a key nor extends its life.
 
 use std::sync::OnceLock;
 use std::time::Duration;
