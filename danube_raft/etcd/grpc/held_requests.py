@@ -31,10 +31,11 @@ from danube_raft.etcd.grpc.streams import Stream
 
 MAX_WINDOW_INCREMENT: Final = 1 << 24
 """gRPC's C core adds a few bytes to both windows with every call. `http2.py` checks larger increments."""
-WAITER_KEY_END: Final = re.compile(rb"/[0-9a-f]{12,16}\Z")
-"""Ends the key of a lock's waiter, if a server has generated its lease ID. A message with this ending is not held,
-because only its parsed form shows whether it releases the lock, and so in which queue it must wait."""
-_WAITER_KEY_END_BYTES: Final = 17
+WAITER_KEY_END: Final = re.compile(rb"/1[0-9a-f]{13}\Z")
+"""Ends the key of a lock's waiter, if this port has generated its lease ID (`wire/lock_keys.py`). A wider pattern would
+reorder the deletes of ordinary keys. A message with this ending is not held, because only its parsed form shows whether
+it releases the lock, and so in which queue it must wait."""
+_WAITER_KEY_END_BYTES: Final = 15
 _new_tuple: Final = tuple.__new__
 """Takes a third of the time of a named tuple's constructor."""
 # Plain integers for the hot path, because enum member lookup is slow.

@@ -255,6 +255,9 @@ RESIGNATION = {
     [
         ("/etcdserverpb.KV/DeleteRange", {"key": WAITER_KEY}, True),
         ("/etcdserverpb.KV/DeleteRange", {"key": b"/jobs/123"}, False),
+        ("/etcdserverpb.KV/DeleteRange", {"key": b"/jobs/1700000000000"}, False),
+        ("/etcdserverpb.KV/DeleteRange", {"key": b"/jobs/1700000000000000"}, False),
+        ("/etcdserverpb.KV/DeleteRange", {"key": b"/images/1d5f3e0a9b7c"}, False),
         ("/etcdserverpb.KV/DeleteRange", {"key": WAITER_KEY, "range_end": b"z"}, False),
         ("/etcdserverpb.KV/Txn", RESIGNATION, True),
         ("/etcdserverpb.KV/Txn", RESIGNATION | {"success": [{"request_put": {"key": WAITER_KEY}}]}, False),
