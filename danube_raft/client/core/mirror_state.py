@@ -205,7 +205,8 @@ class MirrorContents:
     def describe_not_open(self) -> str:
         """Return the error message for a mirror that is not open."""
         if self.open_failure:
-            return f"the mirror of {self.prefix!r} failed to open with {self.open_failure}: {HOW_TO_OPEN}"
+            failure = f"the mirror of {self.prefix!r} failed to open with {self.open_failure}"
+            return f"{failure}: create a new mirror, and {HOW_TO_OPEN}"
         return f"the mirror of {self.prefix!r} is not open: {HOW_TO_OPEN}"
 
 

@@ -34,7 +34,19 @@ TEST_REWRITES = {
     r"_next_attempt\(self, now\)": "_next_attempt(*arguments)",  # a wrapper of a method of `Call`
 }
 """Patterns and replacements for the release's tests, which forbid new public names, and may use internal modules."""
-EXCEPTIONS = {}
+EXCEPTIONS = {
+    ("0.11.0", "python"): dict.fromkeys(
+        (
+            f"tests/client/test_unopened_handles.py::{name}"
+            for client in ("MetadataStore", "AsyncMetadataStore")
+            for name in (
+                f"test_opening_or_failed_handle_gives_no_wrong_result[{client}-Mirror]",
+                f"test_mirror_whose_first_call_failed_starts_anew[{client}]",
+            )
+        ),
+        "it reads a mirror whose `open` has failed, which could serve old values forever",
+    ),
+}
 """By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,
 or the path of a Python file."""
 
