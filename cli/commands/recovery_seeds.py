@@ -150,14 +150,14 @@ def plan_replacement(
     if is_separate:
         return _replace_nothing(cluster_id, f"the running cluster has no member at {own_address}")
     announcement = (
-        f"replaces: cluster {cluster_id}, and any earlier recovery of it. Their nodes exit when they find the new "
-        "cluster at the address of one of their members"
+        f"replaces: cluster {cluster_id}, and any earlier recovery of it that shares a host with the new cluster. "
+        "Their nodes exit when they find the new cluster at the address of one of their members"
     )
     summary = [announcement]
     if not responder_times_ms and member_addresses != {own_address}:
         summary.append(
             "warning: no other member has responded. If that cluster or an earlier recovery of it still runs, "
-            "starting this node will stop it, and the new cluster will lack its later writes"
+            "starting this node can stop it, and the new cluster will lack its later writes"
         )
     return Replacement(replaced_ids, 1 + max(wall_ms, configuration.recovery_ms, *responder_times_ms), summary)
 

@@ -30,9 +30,9 @@ def is_replaced(cluster_id: int, configuration: Configuration, other_id: int, ot
         return False
     is_later_recovery = 0 < configuration.recovery_ms < other.recovery_ms
     has_common_origin = not set(configuration.replaced_cluster_ids).isdisjoint(other.replaced_cluster_ids)
-    # Siblings are such recoveries too, but each runs on a host of its own.
-    has_common_address = not list_member_addresses(configuration).isdisjoint(list_member_addresses(other))
-    return is_later_recovery and has_common_origin and has_common_address
+    # A restore on a host of its own is meant to join the earlier recovery.
+    is_newcomer = other.backup_id and list_member_addresses(configuration).isdisjoint(list_member_addresses(other))
+    return is_later_recovery and has_common_origin and not is_newcomer
 
 
 def is_mutual_seed(

@@ -585,7 +585,8 @@ class KeyRecipients(NamedTuple):
     sibling_addresses: tuple[str, ...] = ()
     """Seeds that may receive the key only if they were restored from `backup_id`."""
     backup_id: int = 0
-    source_cluster_id: int = 0
+    origin_tag: int = 0
+    """The tag by which a restored node that serves recognizes a second restore at a seed; otherwise 0."""
 
 
 class MetricsRequest(NamedTuple):

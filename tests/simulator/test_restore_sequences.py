@@ -7,7 +7,7 @@ The recoveries are planned by the command's own code, and the checks use only wh
 2. A node that has printed that it joins a cluster belongs to no other.
 3. A node does not serve its restore beside a cluster that it could see since its start, unless it replaces it.
 4. A host that the backup records as removed never shares a cluster with another host.
-5. When the faults have ended, at most one cluster accepts writes.
+5. When the faults have ended, at most one cluster accepts writes, and restores of one backup do not all wait.
 """
 
 import re
@@ -173,3 +173,5 @@ def test_drawn_restores_keep_the_invariants(seed, monkeypatch):
         world.run_for(world.random.choice((0, 500)))
     world.run_for(3 * SEED_QUERY_INTERVAL_MS)
     assert len({host.cluster_id for host in world.list_serving_hosts() if host.put("/last")}) <= 1
+    if len({host.configuration.backup_id for host in world.host_by_number.values()}) == 1:
+        assert world.list_serving_hosts() or any(host.exit_message for host in world.hosts), "all wait for each other"

@@ -89,7 +89,6 @@ def start_key_delivery(
         tuple(each for address in other_addresses for each in list_dial_addresses(address, member_urls)),
         sibling_addresses=config.seed_nodes if backup_id else (),
         backup_id=backup_id,
-        source_cluster_id=data_dir.read_undecided_restore().source_cluster_id if backup_id else 0,
     )
     final_cluster_id = 0 if backup_id else identity.cluster_id
     return KeySender(

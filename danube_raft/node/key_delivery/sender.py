@@ -24,7 +24,6 @@ from danube_raft.node.key_delivery.cluster_match import describe_cluster_mismatc
 from danube_raft.node.key_delivery.listeners import ListenerKind, fetch_origin_tag, identify_listener
 from danube_raft.node.key_delivery.log import log, new_limited_log
 from danube_raft.node.system.clocks import monotonic_ms
-from danube_raft.node.transport.origin_tag import compute_origin_tag
 from danube_raft.wire.credentials import ClusterKey, encode_key_file
 from danube_raft.wire.key_delivery import DeliverKey, KeyWanted, TicketReply
 from danube_raft.wire.local import KeyRecipients
@@ -127,8 +126,7 @@ class KeySender:
         has_key = cause == ListenerKind.NODE_WITH_KEY.value
         if address not in recipients.addresses:
             # Anything may run at a seed that has never been a member, so only a second restore there is reported.
-            origin_tag = compute_origin_tag(recipients.source_cluster_id, recipients.backup_id)
-            is_related = has_key and recipients.backup_id and fetch_origin_tag(address) == origin_tag
+            is_related = has_key and recipients.origin_tag and fetch_origin_tag(address) == recipients.origin_tag
             self._other_key_counts[address] = self._other_key_counts[address] + 1 if is_related else 0
             is_suspect = self._other_key_counts[address] > ATTEMPTS_BEFORE_OTHER_KEY_WARNING
             cause = _OTHER_KEY_CAUSE if is_suspect else ""

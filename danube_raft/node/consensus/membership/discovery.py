@@ -52,6 +52,7 @@ from danube_raft.node.consensus.peers.peer_boots import PeerBoots
 from danube_raft.node.consensus.peers.replacement_check import REPLACEMENT_QUERY_NONCE, ReplacementCheck
 from danube_raft.node.handler import PEERS, SUPERVISOR, FromPeer, NotRaftPort
 from danube_raft.node.siblings import is_mutual_seed, list_awaited_seeds, may_have_removed
+from danube_raft.node.transport.origin_tag import compute_origin_tag
 from danube_raft.raft.core import Core
 from danube_raft.wire import features, peer
 from danube_raft.wire.entry import (
@@ -358,8 +359,8 @@ class Discovery(Collaborator):
             if backup_id:
                 seeds = self._list_awaited_seeds()
                 sibling_addresses = tuple(seed for seed in seeds if now >= self._seed_reply_expires_at.get(seed, 0))
-        source_cluster_id = self._nodes.configuration.source_cluster_id
-        recipients = KeyRecipients(tuple(sorted(addresses)), sibling_addresses, backup_id, source_cluster_id)
+        origin_tag = compute_origin_tag(self._nodes.configuration.source_cluster_id, backup_id)
+        recipients = KeyRecipients(tuple(sorted(addresses)), sibling_addresses, backup_id, origin_tag)
         if recipients != self._key_recipients:
             self._key_recipients = recipients
             self._state.outbox.append((SUPERVISOR, recipients))
