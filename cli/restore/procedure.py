@@ -172,8 +172,9 @@ def _reject_future_time(point: PointInTime | None) -> None:
 
 
 def _read_key_versions_from_backup(backup: Backup, scope: RestoreScope) -> Iterator[KeyVersion]:
-    # In its own cluster, a key keeps its deadline, so that a restore revives nothing that has expired.
-    cluster_ms = scope.status["cluster_time_ms"] if backup.cluster_id == scope.status["cluster_id"] else 0
+    # In its own cluster, a key keeps its deadline, so that a restore revives nothing that has expired. Only an admin
+    # may read the cluster's time.
+    cluster_ms = scope.status.get("cluster_time_ms") if backup.cluster_id == scope.status["cluster_id"] else 0
     records = backup.records(scope.prefix)
     if scope.exact:
         records = takewhile(lambda record: record.key == scope.prefix, records)
@@ -183,7 +184,7 @@ def _read_key_versions_from_backup(backup: Backup, scope: RestoreScope) -> Itera
         is_user_copy = user_record is not None and (user_record.key, user_record.raw) == (user_key, record.raw)
         version = record_to_key_version(record, backup.is_counter(record.key), is_user_copy)
         # The keys of any other lease belong to a client that is gone if its lease is.
-        if backup.is_private_lease(record.lease):
+        if cluster_ms is not None and backup.is_private_lease(record.lease):
             version = version._replace(ttl_ms=backup.remaining_ttl_ms(record.lease, cluster_ms) or 0)
         yield version
 

@@ -50,6 +50,20 @@ def other_node(tmp_path):
 
 
 @pytest.fixture
+def app_store(run, tmp_path, monkeypatch):
+    """A client of a user who is no admin. Commands run as that user, and `admin.key` is in the current directory."""
+    keys = ClusterKeys(tmp_path / "cluster.key")
+    monkeypatch.chdir(tmp_path)
+    keys.write_admin(tmp_path / "admin.key")
+    with embedded_node(tmp_path / "data", cluster_key_file=str(keys.path)) as node:
+        monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", node.endpoint)
+        assert run("user", "add", "app", "--write", "/app", "--write", "/counters", "--key-file", "admin.key").code == 0
+        monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", "app.key")
+        with MetadataStore(node.endpoint, raw=True) as store:
+            yield store
+
+
+@pytest.fixture
 def prefix():
     """A prefix that no other test uses."""
     return f"/restore{next(PREFIX_NUMBERS)}/"
@@ -274,6 +288,17 @@ def test_backup_does_not_revive_a_key_that_has_expired(run_live, store, prefix, 
     store.delete(prefix + "long")
     run_live("restore", prefix, "--from", backup, "-y")
     assert list(read_state(store, prefix)) == [prefix + "long"]
+
+
+def test_user_who_is_no_admin_restores_a_backup(run, app_store):
+    app_store.put("/app/plain", b"1")
+    app_store.put_with_ttl("/app/ttl", b"1", 3_600_000)
+    assert run("snapshot", "save", "backup.snap", "--key-file", "admin.key").code == 0
+    app_store.delete_prefix("/app/")
+    command = ("restore", "/app/", "--from", "backup.snap", "-y")
+    result = run(*command)
+    assert (result.code, "--lease-ttl" in result.out, list(read_state(app_store, "/app/"))) == (1, True, ["/app/plain"])
+    assert (run(*command, "--lease-ttl", "1m").code, app_store.count("/app/")) == (0, 2)
 
 
 def test_restore_names_key_whose_write_fails_and_restores_the_others(run_live, store, prefix, monkeypatch):
