@@ -10,7 +10,7 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any
 
 from danube_raft.client.transaction import Key, Outcome, Step, Txn, when
 from danube_raft.errors import DanubeRaftError, LeaseNotFound, PermissionDenied
@@ -19,7 +19,7 @@ from danube_raft.wire.byte_key import has_prefix, to_key
 from danube_raft.wire.limits import MAX_LEASES_PER_COMMAND
 from danube_raft.wire.lock_keys import ends_with_lease_id
 
-from .key_kinds import find_counters
+from .key_kinds import find_counters, reveals_counter
 from .revision_order import KeyChange, is_queue_item, ordering_group, plan_order_preserving_writes, split_into_batches
 
 if TYPE_CHECKING:
@@ -50,13 +50,18 @@ def reconcile_counters(store: MetadataStore, dump: Dump) -> None:
         key = record.key
         is_counter = counters.get(key, False)
         if key in dump.entries:
-            if is_counter and key in dump.possible_counters:
-                dump.add_counter(key, dump.entries.pop(key).value or b"")
-            elif is_counter:
-                dump.reject_entry(key, "it is an ordinary key in the file, but a counter in this cluster")
+            if is_counter:
+                _reconcile_entry_with_counter(dump, key)
         elif is_counter is False:
             del dump.counters[key.removeprefix(COUNTERS_PREFIX)]
             dump.rejected_keys[key] = "it is a counter in the file, but an ordinary key in this cluster"
+
+
+def _reconcile_entry_with_counter(dump: Dump, key: str) -> None:
+    if key in dump.possible_counters:
+        dump.add_counter(key, dump.entries.pop(key).value or b"")
+    else:
+        dump.reject_entry(key, "it is an ordinary key in the file, but a counter in this cluster")
 
 
 def write_entries(store: MetadataStore, dump: Dump, renewed_ttl_ms: int | None, progress: ProgressBar) -> None:
@@ -65,12 +70,14 @@ def write_entries(store: MetadataStore, dump: Dump, renewed_ttl_ms: int | None, 
     def on_key_written(*_: object) -> None:
         progress.done += 1
 
-    def raise_error(_: object, error: DanubeRaftError) -> NoReturn:
-        raise error
+    def on_error(put: tuple[str, object], error: DanubeRaftError) -> None:
+        if not reveals_counter(put[0], error):
+            raise error
+        _reconcile_entry_with_counter(dump, put[0])
 
     entries = list(dump.entries.values())
     unordered_puts = ((to_key(entry.key), entry.value) for entry in entries if not ordering_group(entry))
-    store.put_many(unordered_puts, on_result=on_key_written, on_error=raise_error)
+    store.put_many(unordered_puts, on_result=on_key_written, on_error=on_error)
 
     kept_keys: set[bytes] = set()
     if renewed_ttl_ms is None and dump.cluster_id == store.status()["cluster_id"]:

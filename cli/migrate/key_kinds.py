@@ -15,9 +15,10 @@ import re
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from danube_raft.errors import PermissionDenied
+from danube_raft.errors import DanubeRaftError, InvalidArgument, PermissionDenied
 from danube_raft.wire import features
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, LEGACY_USERS_PREFIX, USERS_PREFIX
+from danube_raft.wire.byte_key import has_prefix
 from danube_raft.wire.limits import MAX_KEY_BYTES
 from danube_raft.wire.lock_keys import ends_with_lease_id
 
@@ -75,6 +76,13 @@ def find_counters(
     except PermissionDenied:
         return counters
     return counters | {key: mark is not None for key, mark in zip(readable_keys, marks, strict=True)}
+
+
+def reveals_counter(key: str | bytes, error: DanubeRaftError) -> bool:
+    """Whether a write has failed because the key is a counter. A user who may not read the marks finds out this way."""
+    from danube_raft.kv.results import RESERVED_KEY
+
+    return has_prefix(key, COUNTERS_PREFIX) and isinstance(error, InvalidArgument) and error.details == RESERVED_KEY
 
 
 def user_record_key(key: str | bytes, value: bytes) -> str | None:

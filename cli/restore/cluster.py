@@ -23,9 +23,9 @@ from danube_raft.wire import features
 from danube_raft.wire.byte_key import AnyKey, key_bytes, next_key, prefix_end, to_key
 
 from ..migrate.dump_format import read_request_limit
-from ..migrate.key_kinds import find_counters, user_record_key
+from ..migrate.key_kinds import find_counters, reveals_counter, user_record_key
 from ..migrate.revision_order import is_queue_item
-from .plan import KeyRestore, KeyVersion, RestoreAction, RestorePlan, SkipReason
+from .plan import KeyRestore, KeyVersion, RestoreAction, RestorePlan, SkipReason, plan_counter_restore
 from .undo import HistoryLimits
 
 KEYS_PER_PAGE = 2_000
@@ -44,6 +44,8 @@ class RestoreTally:
     """The keys that a client changed after the preview."""
     rejected_keys: dict[bytes, str] = field(default_factory=dict)
     """The error message for each key whose write the cluster rejected."""
+    rejected_counter_count: int = 0
+    """The rejected keys that turned out to be counters. They are no failures, because the plan accounts for them."""
     unconfirmed_changes: deque[KeyRestore] = field(default_factory=deque)
     """The changes that have no result yet, in the order of writing."""
     start_revision: int | None = None
@@ -52,7 +54,7 @@ class RestoreTally:
     @property
     def failure_count(self) -> int:
         """The number of previewed changes that were certainly not applied."""
-        return len(self.conflicting_keys) + len(self.rejected_keys)
+        return len(self.conflicting_keys) + len(self.rejected_keys) - self.rejected_counter_count
 
 
 def record_to_key_version(record: Record, is_counter: bool | None = False, is_user_copy: bool = False) -> KeyVersion:
@@ -157,10 +159,13 @@ def write_plan(scope: RestoreScope, plan: RestorePlan, tally: RestoreTally, on_p
     def on_error(_: Txn, error: DanubeRaftError) -> None:
         if not isinstance(error, _PER_KEY_ERRORS):
             raise error
-        key = tally.unconfirmed_changes.popleft().key
-        tally.rejected_keys[key] = error.message
+        change = tally.unconfirmed_changes.popleft()
+        tally.rejected_keys[change.key] = error.message
+        if change.current and change.current.is_counter is None and reveals_counter(to_key(change.key), error):
+            plan_counter_restore(plan, change)
+            tally.rejected_counter_count += 1
         if isinstance(error, LeaseNotFound):
-            plan.skip(SkipReason.EXPIRED_LEASE, key)
+            plan.skip(SkipReason.EXPIRED_LEASE, change.key)
         on_progress(len(plan.changes) - len(tally.unconfirmed_changes))
 
     new_lease_ids: dict[int, int] = {}

@@ -164,7 +164,7 @@ def build_plan(
             change = KeyRestore(key, target._replace(ttl_ms=0), current)
 
         if (target and target.is_counter) or (current and current.is_counter):
-            _plan_counter_restore(plan, change)
+            plan_counter_restore(plan, change)
         elif target and current and (target.value, target.lease) == (current.value, current.lease):
             plan.unchanged_count += 1
         elif target is None and key in unsupported_keys:
@@ -205,7 +205,8 @@ def _join_by_key(target_versions: Iterable[KeyVersion], current_versions: Iterab
             current = next(current_iterator, None)
 
 
-def _plan_counter_restore(plan: RestorePlan, change: KeyRestore) -> None:
+def plan_counter_restore(plan: RestorePlan, change: KeyRestore) -> None:
+    """Record what happens to a key that is a counter in the source or in the cluster."""
     key, target, current = change
     if target is None:
         plan.skip(SkipReason.COUNTER, key)

@@ -367,6 +367,23 @@ def test_restore_never_lowers_counters_or_changes_users(run, other_node):
     assert (store.get("/counters/ordinary").raw, store.users(), store.count("/users/")) == (b"7", {}, 0)
 
 
+def test_user_who_may_not_read_the_marks_restores_and_imports_counters(run, app_store, tmp_path):
+    app_store.allocate_monotonic_id("old", 5)
+    app_store.put("/counters/ordinary", b"7")
+    revision = str(app_store.revision())
+    (tmp_path / "keys.json").write_text(run("export", "/counters/").out)
+    app_store.allocate_monotonic_id("old", 5)
+    app_store.allocate_monotonic_id("new", 3)
+    app_store.put("/counters/ordinary", b"9")
+    result = run("restore", "/counters/", "--revision", revision, "-y", "-o", "json")
+    assert (result.code, result.json["skipped"]) == (0, {"counter": ["/counters/new", "/counters/old"]})
+    assert (len(result.json["rejected"]), app_store.get("/counters/ordinary").raw) == (2, b"7")
+
+    app_store.put("/counters/ordinary", b"9")
+    assert run("import", "keys.json", "--skip-unsupported")[:2] == (0, "imported: 2\n")
+    assert (app_store.get("/counters/ordinary").raw, app_store.allocate_monotonic_id("old")) == (b"7", 11)
+
+
 def test_interrupted_restore_resumes_from_checkpoint(run, other_node, monkeypatch, checkpoints):
     endpoint, store = other_node
     revision, original_state = fill_keys(store, "/k/", 500), read_state(store, "/k/")
