@@ -1,8 +1,7 @@
 """Writes the keys of a dump for `danube-raft import`. This cluster assigns new revisions.
 
 - The keys of each original lease share a new lease, so no key that had a lease becomes permanent.
-- In the cluster that has exported it, a key that still has its lease keeps it, because a client may be renewing that
-  lease. `--lease-ttl` overrides this.
+- A key that still has its lease keeps it if a client may rely on that (`_select_entries_to_keep`).
 - A TTL from the file runs from the moment at which its lease is granted. The TTL of `--lease-ttl` is renewed until the
   last key is written.
 """
@@ -79,9 +78,8 @@ def write_entries(store: MetadataStore, dump: Dump, renewed_ttl_ms: int | None, 
     unordered_puts = ((to_key(entry.key), entry.value) for entry in entries if not ordering_group(entry))
     store.put_many(unordered_puts, on_result=on_key_written, on_error=on_error)
 
-    kept_keys: set[bytes] = set()
-    if renewed_ttl_ms is None and dump.cluster_id == store.status()["cluster_id"]:
-        kept_keys = _write_keys_that_keep_their_lease(store, [entry for entry in entries if entry.lease])
+    keeps_all_leases = renewed_ttl_ms is None and dump.cluster_id == store.status()["cluster_id"]
+    kept_keys = _write_keys_that_keep_their_lease(store, _select_entries_to_keep(entries, keeps_all_leases))
     progress.done += len(kept_keys)
 
     writer = _OrderedWriter(store, renewed_ttl_ms)
@@ -96,6 +94,16 @@ def _plan_ordered_writes(entries: list[KeyChange]) -> list[KeyChange]:
     queued_keys = {key for key, _, lease, *_ in entries if is_queue_item(key) or ends_with_lease_id(key, lease)}
     changes = plan_order_preserving_writes(entries)
     return [change for change in changes if change.value is not None or change.key in queued_keys]
+
+
+def _select_entries_to_keep(entries: list[KeyChange], keeps_all_leases: bool) -> list[KeyChange]:
+    """The entries that stay with their lease if they have it here.
+
+    In the cluster that has exported it, a client may be renewing any lease, unless `--lease-ttl` replaces them. In any
+    cluster, a key that is named after its lease may be a leader's, as in a restore.
+    """
+    leases = {entry.lease for entry in entries if keeps_all_leases or ends_with_lease_id(entry.key, entry.lease)}
+    return [entry for entry in entries if entry.lease and entry.lease in leases]
 
 
 def _write_keys_that_keep_their_lease(store: MetadataStore, entries: list[KeyChange]) -> set[bytes]:

@@ -202,11 +202,14 @@ def test_holder_of_the_lock_command_is_not_imported(run_live, spawn_cli, tmp_pat
     assert (result.code, result.json["imported"], result.json["locks"]) == (1, 0, 1)
 
 
-def test_import_leaves_a_key_with_its_live_lease(run_live, live_node, tmp_path):
+@pytest.mark.parametrize("options", [(), ("--lease-ttl", "1h")])
+@pytest.mark.parametrize("has_cluster_id", [True, False])
+def test_import_leaves_a_leader_with_its_live_lease(run_live, live_node, tmp_path, options, has_cluster_id):
     with MetadataStore(live_node.endpoint) as store, store.election("/live/leader").campaign("b1"):
         before = store.get_prefix("/live/")
-        (tmp_path / "live.json").write_text(run_live("export", "/live/").out)
-        assert run_live("import", str(tmp_path / "live.json")).code == 0
+        exported = run_live("export", "/live/")
+        (tmp_path / "live.json").write_text(exported.out if has_cluster_id else dump_text(*exported.json["kvs"]))
+        assert run_live("import", str(tmp_path / "live.json"), *options).code == 0
         after = store.get_prefix("/live/")
     assert [(each.lease, each.create_revision) for each in after] == [(before[0].lease, before[0].create_revision)]
 
