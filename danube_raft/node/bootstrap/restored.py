@@ -160,7 +160,7 @@ class RestoredBootstrap(Handler):
             return self._join_sibling(decided_rivals, now)
 
         own_id = self._own_member.node_id
-        candidates = [self._own_member, *(info for _, info in rivals)]
+        candidates: list[Member | peer.NodeInfo] = [self._own_member, *(info for _, info in rivals)]
         _, self._preferred_node_id = min((self._was_removed(each.raft_addr), each.node_id) for each in candidates)
         for seed, info in rivals:
             has_yielded = info.leader_id == own_id and seed.has_recent_reply(now)
