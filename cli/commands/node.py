@@ -292,6 +292,7 @@ def _recover(
 
     from .recovery_seeds import choose_joinable_backup, plan_replacement
 
+    backup_id = choose_joinable_backup(config, state) if state else 0
     directory = RecoveredDir(locate_store(config.data_dir))
     is_already_recovered = directory.acquire_for_recovery(expect_empty=state is not None)
     try:
@@ -304,12 +305,17 @@ def _recover(
 
             wall_ms = time.time_ns() // 1_000_000
             configuration = read_configuration(state.machine)
-            backup_id = choose_joinable_backup(config, state)
             plan = plan_replacement(config, state.cluster_id, configuration, wall_ms, backup_id, sibling)
             for text in (*state.describe(), *plan.summary):
                 print_line(escape_controls(text))
             for text in state.list_clock_warnings(wall_ms):
                 warn(text)
+            if state.backup_id and not backup_id:
+                warn(
+                    f"the backup records {config.raft_address} as removed, so this node joins no other restore, and "
+                    "while it serves, restored nodes that list it do not start serving. If you restore on other hosts "
+                    "too, start this host with an empty data directory instead, and run the command that it logs"
+                )
             if old_identity is not None:
                 _confirm_node_id(old_identity.node_id, confirmed_node_id)
 
@@ -340,12 +346,12 @@ def _recover(
     if is_joining:
         print_line("next: start this node")
     else:
-        _print_next_steps(config, is_restore=state is not None and bool(state.backup_id))
+        _print_next_steps(config, is_joinable=bool(backup_id))
 
 
-def _print_next_steps(config: Config, *, is_restore: bool) -> None:
+def _print_next_steps(config: Config, *, is_joinable: bool) -> None:
     print_line("next: 1. start this node")
-    if is_restore:
+    if is_joinable:
         print_line(
             "         It joins a seed node that already serves this backup. It does not serve while a seed node that "
             "lists it runs another cluster that it does not replace"
@@ -354,7 +360,7 @@ def _print_next_steps(config: Config, *, is_restore: bool) -> None:
         "      2. unless this is a trial: on each other host, move the old data directory away and start the node. "
         "It logs the command that adds it"
     )
-    if is_restore:
+    if is_joinable:
         print_line(
             "         Or restore the same backup there and start the node, which then joins without that command"
         )

@@ -362,7 +362,9 @@ def test_host_that_the_backup_records_as_removed_needs_an_admin(tmp_path):
             node.stop()
         for node in cluster.nodes:
             shutil.rmtree(node.data_dir)
-            restore(node, backup)
+            result = restore(node, backup)
+            assert ("as removed" in result.stderr) == (node is removed)
+            assert ("joins" in result.stdout) == (node is not removed)
 
         cluster.restart(first, second)
         await_one_cluster(cluster, [first, second])
