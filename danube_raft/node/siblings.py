@@ -35,6 +35,11 @@ def is_replaced(cluster_id: int, configuration: Configuration, other_id: int, ot
     return is_later_recovery and has_common_origin and not is_newcomer
 
 
+def is_blocked_by(configuration: Configuration, other: Configuration) -> bool:
+    """Whether the first cluster rejects requests while the other has a leader."""
+    return bool(configuration.backup_id) and len(other.members) >= len(configuration.members)
+
+
 def is_mutual_seed(
     seeds: Iterable[str], own_address: str, dialed_address: str, info: NodeInfo, *, is_own_seed: bool
 ) -> bool:

@@ -118,6 +118,17 @@ def test_two_restores_that_have_served_wait_for_the_operator(backup_id, origin):
     assert "/a" in first.serving_node.machine.history.records
 
 
+@pytest.mark.parametrize("origin", [{}, REPLACING], ids=["from-etcd", "native"])
+def test_cluster_has_no_fault_beside_a_smaller_restore_that_rejects_requests(origin):
+    world, hosts = form_cluster_of_two(**origin)
+    serve_apart(world, latecomer := world.restore(3, SEEDS, **origin))
+    world.run_for(SEED_QUERY_INTERVAL_MS + MEETING_MS)
+    assert not latecomer.put("/a")
+    for host in hosts:
+        assert host.put("/a")
+        assert not host.serving_node.status()["other_cluster"], "a load balancer would drop the node"
+
+
 def test_third_host_does_not_choose_between_two_restores():
     world = RestoreWorld(1)
     for number in (1, 2):

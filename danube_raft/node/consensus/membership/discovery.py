@@ -51,7 +51,7 @@ from danube_raft.node.consensus.peers.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.peers.peer_boots import PeerBoots
 from danube_raft.node.consensus.peers.replacement_check import REPLACEMENT_QUERY_NONCE, ReplacementCheck
 from danube_raft.node.handler import PEERS, SUPERVISOR, FromPeer, NotRaftPort
-from danube_raft.node.siblings import is_mutual_seed, list_awaited_seeds, may_have_removed
+from danube_raft.node.siblings import is_blocked_by, is_mutual_seed, list_awaited_seeds, may_have_removed
 from danube_raft.node.transport.origin_tag import compute_origin_tag
 from danube_raft.raft.core import Core
 from danube_raft.wire import features, peer
@@ -89,7 +89,7 @@ class _ForeignSeed(NamedTuple):
 
     cluster_id: int
     is_rival: bool
-    """Whether its cluster has a leader, and may have split from this cluster."""
+    """Whether its cluster has a leader, may have split from this cluster, and does not give way to it."""
     blocks_requests: bool
     """Whether this cluster must not serve beside that rival."""
     expires_at: int
@@ -423,22 +423,23 @@ class Discovery(Collaborator):
             previous = self._foreign_seeds.get(address)
             # This cluster must not serve its own data during each election of the other.
             was_blocking = previous is not None and previous.blocks_requests
-            is_rival = (info.leader_id != 0 or was_blocking) and self._may_be_split(core, address, info)
-            blocks_requests = is_rival and self._must_not_serve_beside(address, info)
+            is_split = (info.leader_id != 0 or was_blocking) and self._may_be_split(core, address, info)
+            is_blocked, is_other_blocked = self._find_blocked_clusters(address, info)
+            blocks_requests = is_split and is_blocked
+            is_rival = blocks_requests or (is_split and not is_other_blocked)
             expires_at = now + MAX_SEED_REPLY_AGE_MS
             self._foreign_seeds[address] = _ForeignSeed(info.cluster_id, is_rival, blocks_requests, expires_at)
             if previous is None or (previous.cluster_id, previous.is_rival) != (info.cluster_id, is_rival):
                 log.warning("the seed node %s belongs to another cluster (%d)", address, info.cluster_id)
 
-    def _must_not_serve_beside(self, address: str, info: peer.NodeInfo) -> bool:
-        """Whether this cluster is restored, and the other is meant to be the same cluster and is at least as large."""
-        configuration = self._nodes.configuration
+    def _find_blocked_clusters(self, address: str, info: peer.NodeInfo) -> tuple[bool, bool]:
+        """Whether this cluster must reject requests beside the one at `address`, and whether that one must."""
         seeds = self._config.seed_nodes
-        return (
-            bool(configuration.backup_id and info.configuration)
-            and is_mutual_seed(seeds, self._address, address, info, is_own_seed=self._is_own_seed)
-            and len(unpack_configuration(info.configuration).members) >= len(configuration.members)
-        )
+        is_mutual = is_mutual_seed(seeds, self._address, address, info, is_own_seed=self._is_own_seed)
+        if not (is_mutual and info.configuration):
+            return False, False
+        own, other = self._nodes.configuration, unpack_configuration(info.configuration)
+        return is_blocked_by(own, other), is_blocked_by(other, own)
 
     def _is_joining_sibling(self, address: str, info: peer.NodeInfo) -> bool:
         """Whether the node at `address`, which has this cluster's ID, is a seed that has given up its own restore."""
