@@ -45,7 +45,12 @@ EXCEPTIONS = {
             )
         ),
         "it reads a mirror whose `open` has failed, which could serve old values forever",
-    ),
+    )
+    | {
+        "tests/test_readme.py::test_tutorial_commands_start_and_use_a_cluster[1]": (
+            "it forbids the table of authors in the preview of `restore`"
+        )
+    },
 }
 """By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,
 or the path of a Python file."""
