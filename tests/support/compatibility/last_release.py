@@ -34,22 +34,21 @@ TEST_REWRITES = {
     r"_next_attempt\(self, now\)": "_next_attempt(*arguments)",  # a wrapper of a method of `Call`
 }
 """Patterns and replacements for the release's tests, which forbid new public names, and may use internal modules."""
-EXCEPTIONS = {
-    ("0.11.0", "python"): dict.fromkeys(
-        (
-            f"tests/client/test_unopened_handles.py::{name}"
-            for client in ("MetadataStore", "AsyncMetadataStore")
-            for name in (
-                f"test_opening_or_failed_handle_gives_no_wrong_result[{client}-Mirror]",
-                f"test_mirror_whose_first_call_failed_starts_anew[{client}]",
-            )
-        ),
-        "it reads a mirror whose `open` has failed, which could serve old values forever",
+_FAILED_MIRROR_TESTS = [
+    f"tests/client/test_unopened_handles.py::{name}"
+    for client in ("MetadataStore", "AsyncMetadataStore")
+    for name in (
+        f"test_opening_or_failed_handle_gives_no_wrong_result[{client}-Mirror]",
+        f"test_mirror_whose_first_call_failed_starts_anew[{client}]",
     )
-    | {
-        "tests/test_readme.py::test_tutorial_commands_start_and_use_a_cluster[1]": (
-            "it forbids the table of authors in the preview of `restore`"
-        )
+]
+_TUTORIAL_TEST = "tests/test_readme.py::test_tutorial_commands_start_and_use_a_cluster"
+EXCEPTIONS = {
+    ("0.11.0", "python"): {
+        **dict.fromkeys(
+            _FAILED_MIRROR_TESTS, "it reads a mirror whose `open` has failed, which could serve old values forever"
+        ),
+        _TUTORIAL_TEST: "it forbids the table of authors in the preview of `restore`",
     },
 }
 """By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,
