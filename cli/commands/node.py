@@ -292,7 +292,7 @@ def _recover(
 
     from .recovery_seeds import choose_joinable_backup, plan_replacement
 
-    backup_id = choose_joinable_backup(config, state) if state else 0
+    joinable_backup_id = choose_joinable_backup(config, state) if state else 0
     directory = RecoveredDir(locate_store(config.data_dir))
     is_already_recovered = directory.acquire_for_recovery(expect_empty=state is not None)
     try:
@@ -305,16 +305,17 @@ def _recover(
 
             wall_ms = time.time_ns() // 1_000_000
             configuration = read_configuration(state.machine)
-            plan = plan_replacement(config, state.cluster_id, configuration, wall_ms, backup_id, sibling)
+            plan = plan_replacement(config, state.cluster_id, configuration, wall_ms, joinable_backup_id, sibling)
             for text in (*state.describe(), *plan.summary):
                 print_line(escape_controls(text))
             for text in state.list_clock_warnings(wall_ms):
                 warn(text)
-            if state.backup_id and not backup_id:
+            is_removed_host = bool(state.backup_id) and not joinable_backup_id
+            if is_removed_host:
                 warn(
-                    f"the backup records {config.raft_address} as removed, so this node joins no other restore, and "
-                    "while it serves, restored nodes that list it do not start serving. If you restore on other hosts "
-                    "too, start this host with an empty data directory instead, and run the command that it logs"
+                    f"the backup records {config.raft_address} as removed, so this node cannot join other restored "
+                    "nodes, and they wait if it serves first. If you also restore on other hosts, start this host "
+                    "with an empty data directory instead, and run the command that it logs"
                 )
             if old_identity is not None:
                 _confirm_node_id(old_identity.node_id, confirmed_node_id)
@@ -346,7 +347,7 @@ def _recover(
     if is_joining:
         print_line("next: start this node")
     else:
-        _print_next_steps(config, is_joinable=bool(backup_id))
+        _print_next_steps(config, is_joinable=bool(joinable_backup_id))
 
 
 def _print_next_steps(config: Config, *, is_joinable: bool) -> None:
