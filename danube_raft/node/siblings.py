@@ -40,6 +40,16 @@ def is_blocked_by(configuration: Configuration, other: Configuration) -> bool:
     return bool(configuration.backup_id) and len(other.members) >= len(configuration.members)
 
 
+def gives_way(cluster_id: int, configuration: Configuration, other_id: int, other: Configuration) -> bool:
+    """Whether the first cluster rejects requests in favor of the other, which therefore stays ready."""
+    # A cluster that was not restored may be an empty one that was bootstrapped by mistake.
+    are_both_restored = bool(configuration.backup_id and other.backup_id)
+    is_smaller = len(configuration.members) < len(other.members)
+    # A recovery accepts writes beside the cluster that it replaces, whatever their sizes.
+    replaces_other = is_replaced(other_id, other, cluster_id, configuration)
+    return are_both_restored and is_smaller and not replaces_other
+
+
 def is_mutual_seed(
     seeds: Iterable[str], own_address: str, dialed_address: str, info: NodeInfo, *, is_own_seed: bool
 ) -> bool:

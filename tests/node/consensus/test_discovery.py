@@ -58,6 +58,25 @@ def test_removed_seed_is_not_reported_as_another_cluster():
         assert (address in node.handler.report(node.now)["other_cluster"]) == is_rival
 
 
+@pytest.mark.parametrize(
+    ("own_backup_id", "other_backup_id", "replaced_ids", "is_rival"),
+    [
+        pytest.param(7, 7, (), False, id="same-backup"),
+        pytest.param(7, 8, (), False, id="other-backup"),
+        pytest.param(0, 7, (), True, id="this-cluster-may-be-empty"),
+        pytest.param(7, 0, (), True, id="other-cluster-accepts-writes"),
+        pytest.param(7, 7, (CLUSTER,), True, id="this-cluster-was-replaced"),
+    ],
+)
+def test_smaller_cluster_is_a_rival_unless_it_gives_way(own_backup_id, other_backup_id, replaced_ids, is_rival):
+    seeds = (MEMBERS[1].raft_addr, SEED)
+    node = lead(pack_configuration(Configuration(tuple(MEMBERS[:3]), backup_id=own_backup_id)), seeds)
+    other = Configuration((SEED_MEMBER,), replaced_cluster_ids=replaced_ids, backup_id=other_backup_id)
+    info = peer.NodeInfo(9, CLUSTER + 1, SEED, "127.0.0.1:98", seeds, True, 9, 1, pack_configuration(other), 1)
+    node.receive(QUERIES, FromPeer((SEED.encode(),), peer.Header(CLUSTER + 1, 9, 2, 1, 1), info))
+    assert (SEED in node.handler.report(node.now)["other_cluster"]) == is_rival
+
+
 @pytest.mark.parametrize("address", ["127.0.0.1:50", MEMBERS[2].raft_addr], ids=["new-host", "member"])
 def test_cluster_at_an_added_address_is_no_fault_of_the_leader(address):
     """`members add` queries the address, and rejects the host."""

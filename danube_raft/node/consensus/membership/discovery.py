@@ -51,7 +51,7 @@ from danube_raft.node.consensus.peers.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.peers.peer_boots import PeerBoots
 from danube_raft.node.consensus.peers.replacement_check import REPLACEMENT_QUERY_NONCE, ReplacementCheck
 from danube_raft.node.handler import PEERS, SUPERVISOR, FromPeer, NotRaftPort
-from danube_raft.node.siblings import is_blocked_by, is_mutual_seed, list_awaited_seeds, may_have_removed
+from danube_raft.node.siblings import gives_way, is_blocked_by, is_mutual_seed, list_awaited_seeds, may_have_removed
 from danube_raft.node.transport.origin_tag import compute_origin_tag
 from danube_raft.raft.core import Core
 from danube_raft.wire import features, peer
@@ -420,26 +420,26 @@ class Discovery(Collaborator):
                 info.cluster_id,
             )
         elif info.initialised and address in self._queried_addresses and not self._is_alternative_address(address):
-            previous = self._foreign_seeds.get(address)
-            # This cluster must not serve its own data during each election of the other.
-            was_blocking = previous is not None and previous.blocks_requests
-            is_split = (info.leader_id != 0 or was_blocking) and self._may_be_split(core, address, info)
-            is_blocked, is_other_blocked = self._find_blocked_clusters(address, info)
-            blocks_requests = is_split and is_blocked
-            is_rival = blocks_requests or (is_split and not is_other_blocked)
-            expires_at = now + MAX_SEED_REPLY_AGE_MS
-            self._foreign_seeds[address] = _ForeignSeed(info.cluster_id, is_rival, blocks_requests, expires_at)
-            if previous is None or (previous.cluster_id, previous.is_rival) != (info.cluster_id, is_rival):
-                log.warning("the seed node %s belongs to another cluster (%d)", address, info.cluster_id)
+            self._record_foreign_seed(core, address, info, now)
 
-    def _find_blocked_clusters(self, address: str, info: peer.NodeInfo) -> tuple[bool, bool]:
-        """Whether this cluster must reject requests beside the one at `address`, and whether that one must."""
-        seeds = self._config.seed_nodes
-        is_mutual = is_mutual_seed(seeds, self._address, address, info, is_own_seed=self._is_own_seed)
-        if not (is_mutual and info.configuration):
-            return False, False
-        own, other = self._nodes.configuration, unpack_configuration(info.configuration)
-        return is_blocked_by(own, other), is_blocked_by(other, own)
+    def _record_foreign_seed(self, core: Core, address: str, info: peer.NodeInfo, now: int) -> None:
+        previous = self._foreign_seeds.get(address)
+        # This cluster must not serve its own data during each election of the other.
+        was_blocking = previous is not None and previous.blocks_requests
+        is_rival = (info.leader_id != 0 or was_blocking) and self._may_be_split(core, address, info)
+
+        blocks_requests = False
+        is_mutual = is_mutual_seed(self._config.seed_nodes, self._address, address, info, is_own_seed=self._is_own_seed)
+        if is_rival and is_mutual and info.configuration:
+            own = self._nodes.configuration
+            other = unpack_configuration(info.configuration)
+            blocks_requests = is_blocked_by(own, other)
+            is_rival = not gives_way(info.cluster_id, other, self._identity.cluster_id, own)
+
+        expires_at = now + MAX_SEED_REPLY_AGE_MS
+        self._foreign_seeds[address] = _ForeignSeed(info.cluster_id, is_rival, blocks_requests, expires_at)
+        if previous is None or (previous.cluster_id, previous.is_rival) != (info.cluster_id, is_rival):
+            log.warning("the seed node %s belongs to another cluster (%d)", address, info.cluster_id)
 
     def _is_joining_sibling(self, address: str, info: peer.NodeInfo) -> bool:
         """Whether the node at `address`, which has this cluster's ID, is a seed that has given up its own restore."""
