@@ -2,14 +2,16 @@
 
 A VALUE that is valid JSON is stored as JSON, with sorted keys and no whitespace. Other text is stored as a JSON string:
 
-    put k 1.10               1.10             a number, with the digits that were typed
+    put k 2.5                2.5              a number
     put k hello              "hello"          a string
     put k '{"b":1,"a":2}'    {"a":2,"b":1}    an object
     put k '"5"'              "5"              a string that would be a number without its quotes
     put k '{b:1}'            rejected         text that starts with { [ or " must be valid JSON
+    put k 1.10               rejected         readers would get 1.1, but a version or a hash was probably meant
 
 A number outside the range of a double (1e999) is also rejected, because the user meant neither infinity nor a string.
-`-` reads the value from stdin. `--text` stores any VALUE as a string, and `--raw` stores its bytes unchanged.
+`--text` stores any VALUE as a string, and `--raw` stores its bytes unchanged. `-` reads the value from stdin, which
+must not be empty, because that is all that a failed command before the pipe leaves.
 
 A value that is not JSON belongs to clients that do not decode it, such as etcd's. They would read the quotes of a JSON
 string as part of the value, so text that gets its quotes here never replaces such a value.
@@ -30,6 +32,7 @@ from danube_raft.errors import PermissionDenied
 from ..exit_codes import FAILED, NOT_FOUND
 from ..json_text import (
     NonFiniteNumberError,
+    NumberLiteral,
     RepeatedNameError,
     dump_json,
     is_json,
@@ -61,13 +64,11 @@ from ..output import (
     key_to_json,
     print_line,
     record_to_json,
-    shell_quote,
     show,
     show_json,
     show_records,
     show_result,
     value_to_json,
-    warn,
 )
 from ..progress import ProgressBar
 
@@ -85,7 +86,10 @@ BYTE_ORDER_MARK = "\ufeff"
 VALUE_HELP = (
     "JSON, or plain text to store as a JSON string. A value that starts with "
     '{ [ or " must be valid JSON. `-` reads stdin. If a value starts with a dash, put `--` before KEY. '
-    "Use --text for a string that may look like JSON, such as 77950e8."
+    "A number that readers would print differently, such as 1.10 or 77950e8, is rejected: use --text for a string."
+)
+EMPTY_STDIN_MESSAGE = (
+    "stdin is empty: check the command before the pipe. For an empty value, pass '' instead of -"
 )
 LeaseOption = Annotated[
     str | None,
@@ -105,7 +109,9 @@ def encode_value_argument(text: str) -> bytes:
     """Convert a VALUE argument to the bytes to store. Raises typer.BadParameter."""
     text = _read_text_argument(text)
     try:
-        return encode_json(parse_user_json(text))
+        value = parse_user_json(text)
+        _reject_accidental_number(value)
+        return encode_json(value)
     except (json.JSONDecodeError, NonFiniteNumberError) as error:
         if text.lstrip().startswith(("{", "[", '"')):
             raise typer.BadParameter(
@@ -120,6 +126,16 @@ def encode_value_argument(text: str) -> bytes:
         raise typer.BadParameter(
             "VALUE is nested too deeply or contains a number that is too long: to store a string, use `put --text`"
         ) from None
+
+
+def _reject_accidental_number(value: Any) -> None:
+    """Reject a bare number that a JSON reader would print differently. Inside an object or a list, it is deliberate."""
+    if isinstance(value, NumberLiteral):
+        number = json.loads(value.text)
+        raise typer.BadParameter(
+            f"VALUE {value.text} would be read as the number {number}: for a string, write '\"{value.text}\"' or use "
+            f"`put --text`; for the number, write {number}"
+        )
 
 
 def parse_user_json(text: str | bytes) -> Any:
@@ -159,14 +175,27 @@ def _read_stdin_text(*, allow_nul: bool) -> str:
 
 
 def _read_text_argument(argument: str, *, allow_nul: bool = False) -> str:
-    text = _read_stdin_text(allow_nul=allow_nul) if argument == "-" else parse_text_argument(argument)
-    return text.removeprefix(BYTE_ORDER_MARK)
+    if argument != "-":
+        return parse_text_argument(argument).removeprefix(BYTE_ORDER_MARK)
+    text = _read_stdin_text(allow_nul=allow_nul).removeprefix(BYTE_ORDER_MARK)
+    if not text:
+        raise typer.BadParameter(EMPTY_STDIN_MESSAGE)
+    return text
+
+
+def _read_raw_argument(argument: str) -> bytes:
+    if argument != "-":
+        return os.fsencode(argument)
+    data = read_stdin()
+    if not data:
+        raise typer.BadParameter(EMPTY_STDIN_MESSAGE)
+    return data
 
 
 def _encode_value(argument: str, *, raw: bool, text: bool) -> bytes:
     _reject_raw_with_text(raw, text)
     if raw:
-        return read_stdin() if argument == "-" else os.fsencode(argument)
+        return _read_raw_argument(argument)
     if text:
         return _QuotedText(encode_json(_read_text_argument(argument, allow_nul=True)))
     return encode_value_argument(argument)
@@ -350,27 +379,6 @@ def put(
             lines.append(previous_text)
     show(settings.format(), fields, header, [row], lines)
 
-    if value == "-" and not put_result.renewed:
-        _warn_if_value_empty(settings, key, data, raw, put_result.revision, is_leased=bool(ttl_ms or lease))
-
-
-def _warn_if_value_empty(
-    settings: Settings, key: str | bytes, data: bytes, raw: bool, revision: int, *, is_leased: bool
-) -> None:
-    """Warn about an empty value from stdin, which usually means that the command before the pipe has failed."""
-    if data == (b"" if raw else b'""'):
-        options = f"--exact --revision {revision - 1} --endpoints {shell_quote(settings.endpoints)}"
-        if is_leased:
-            options += " --include-leased"
-        if settings.key_file is not None:
-            options += f" --key-file {shell_quote(settings.key_file, sys.stderr)}"
-        key_argument = shell_quote(key, sys.stderr)
-        command = f"{options} -- {key_argument}" if key_argument.startswith("-") else f"{key_argument} {options}"
-        warn(
-            f"stdin was empty, so {format_key(key)} now has an empty value. To undo the write, run: danube-raft "
-            f"restore {command}"
-        )
-
 
 @with_settings()
 def delete(settings: Settings, key: KeyOrPrefix, prefix: PrefixOption = False) -> None:
@@ -456,8 +464,6 @@ def cas(
         if not (raw or omits_expected_value) and _holds_raw_value(result.current):
             fail(f"the value of {format_key(key)} is not JSON, so no EXPECTED can match it without --raw", FAILED)
         raise typer.Exit(FAILED)
-    if values[-1] == "-":
-        _warn_if_value_empty(settings, key, encoded_values[-1], raw, result.revision, is_leased=bool(ttl_ms or lease))
 
 
 def _show_cas_result(key: str, result: SwapResult, output_format: Format) -> None:

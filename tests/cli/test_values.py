@@ -13,20 +13,28 @@ from danube_raft_cli.output import compact_json, format_value, value_to_json
 
 
 @pytest.mark.parametrize(
-    "argument",
+    ("argument", "number"),
     [
-        "1.10",
-        "12345e6",
-        "1E5",
-        "1e5",
-        "-0",
-        "-0.0",
-        "0.1000000000000000055",
-        "9" * 50,
-        "[1.0,2.50]",
-        '{"a":[1E1]}',
+        ("1.10", "1.1"),
+        ("77950e8", "7795000000000.0"),
+        ("1E5", "100000.0"),
+        ("1e-400", "0.0"),
+        ("-0", "0"),
+        ("0.1000000000000000055", "0.1"),
     ],
 )
+def test_accidental_number_is_rejected_with_both_forms(argument, number, monkeypatch):
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(f"{argument}\n".encode())))
+    for source in (argument, "-"):
+        with pytest.raises(typer.BadParameter) as raised:
+            encode_value_argument(source)
+        assert f"write '\"{argument}\"'" in raised.value.message
+        assert raised.value.message.endswith(f"write {number}")
+    assert JSON.decode(encode_value_argument(f'"{argument}"')) == argument
+    assert JSON.decode(encode_value_argument(number)) == json.loads(argument)
+
+
+@pytest.mark.parametrize("argument", ["3", "2.5", "2.0", "-0.0", "1e+16", "9" * 50, "[1.0,2.50,-0]", '{"a":[1E1]}'])
 def test_json_number_text_is_stored_and_printed_unchanged(argument):
     data = encode_value_argument(argument)
     assert data == argument.encode()

@@ -63,9 +63,30 @@ def test_cas_accepts_get_output_as_expected_value(run_fake, node):
     node.records["/k"] = ("/k", foreign_json.encode(), 1, 1, 1, 0, 0)
     output = run_fake("get", "/k").out.removesuffix("\n")
     assert run_fake("cas", "/k", "--raw", output, "new").code == 1
-    assert run_fake("cas", "/k", output, "1.10") == (0, "swapped\n", "")
-    assert run_fake("get", "/k").out == "1.10\n"
-    assert run_fake("cas", "/k", "1.1", "new").code == 0
+    assert run_fake("cas", "/k", output, "[1.10]") == (0, "swapped\n", "")
+    assert run_fake("get", "/k").out == "[1.10]\n"
+    assert run_fake("cas", "/k", "[1.1]", "new").code == 0
+
+
+@pytest.mark.parametrize(
+    "command", ["put /k VALUE", "cas /k VALUE new", "cas /k old VALUE", "elect /e --value VALUE -- true"]
+)
+def test_accidental_number_and_empty_stdin_send_nothing(run_fake, node, monkeypatch, command):
+    assert_usage_error(run_fake(*command.replace("VALUE", "1.10").split()), "for the number, write 1.1")
+    set_stdin(monkeypatch, b"")
+    assert_usage_error(run_fake(*command.replace("VALUE", "-").split()), "stdin is empty")
+    assert not node.requests
+
+
+@pytest.mark.parametrize(
+    ("data", "options"), [(b"\n", []), (b"\xef\xbb\xbf\r\n", []), (b"", ["--text"]), (b"", ["--raw"])]
+)
+def test_empty_value_must_be_an_argument(run_fake, node, monkeypatch, data, options):
+    set_stdin(monkeypatch, data)
+    assert_usage_error(run_fake("put", "/k", "-", *options), "pass '' instead of -")
+    assert not node.requests
+    assert run_fake("put", "/k", "", *options).code == 0
+    assert node.records["/k"][1] == (b"" if "--raw" in options else b'""')
 
 
 def test_cas_raw_compares_and_stores_bytes(run_fake, node):

@@ -5,7 +5,6 @@ import hashlib
 import io
 import json
 import random
-import shlex
 import stat
 import sys
 from itertools import count, islice
@@ -581,36 +580,3 @@ def test_history_lists_only_changes_after_the_compaction_revision(run, other_nod
     result = run("history", "/a", "--endpoints", endpoint)
     assert result.out == f"put\t{revisions[2]}\t/a\t2\n"
     assert f"up to revision {revisions[1]} are compacted" in result.err
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("key", ["/empty/it's a key", "-empty"])
-@pytest.mark.parametrize(
-    ("command", "expected_arguments", "stdin"),
-    [
-        (("put",), (), b""),
-        (("put",), (), b"\r\n"),
-        (("put", "--raw"), (), b""),
-        (("put", "--ttl", "1h"), (), b""),
-        (("cas",), ("1",), b""),
-    ],
-)
-def test_empty_stdin_warning_contains_working_undo_command(
-    run_live, store, set_stdin, key, command, expected_arguments, stdin
-):
-    store.put(key, b"1")
-    set_stdin(stdin)
-    result = run_live(*command, "--", key, *expected_arguments, "-")
-    assert (result.code, store.get(key).raw in (b"", b'""')) == (0, True)
-    executable, name, *arguments = shlex.split(result.err.partition("run: ")[2])
-    assert (executable, run_live(name, "--yes", *arguments).code, store.get(key).raw) == ("danube-raft", 0, b"1")
-    assert run_live("put", "--", key, "").err == ""
-
-
-def test_undo_command_includes_the_endpoints(run_live, other_node, set_stdin):
-    endpoint, store = other_node
-    store.put("/k", b"1")
-    set_stdin(b"")
-    result = run_live("put", "/k", "-", "--endpoints", endpoint)
-    _, *arguments = shlex.split(result.err.partition("run: ")[2])
-    assert (run_live(*arguments, "--yes").code, store.get("/k").raw) == (0, b"1")
