@@ -4,6 +4,7 @@
   intact snapshot plus all intact log entries that follow it. All of these entries are treated as committed, because it
   is unknown which of them were.
 - `node/bootstrap/surviving_state.py` writes the files of the new cluster.
+- The new cluster ID keeps the old cluster's lineage (`wire/lineage.py`), so that running clients follow the recovery.
 - A file that etcd wrote is treated as a migration: its revisions and history are kept, so that etcd clients can resume.
 - The new files are complete before they replace the old files (`storage/recovered_dir.py`).
 """
@@ -41,6 +42,7 @@ from danube_raft.wire.entry import (
     pack_configuration,
 )
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, MAX_INTEGER
+from danube_raft.wire.lineage import choose_recovered_id
 
 _TRY_OTHER_BACKUP_HINT = "Use the data directory of another node, or a snapshot (--from)"
 
@@ -171,7 +173,8 @@ def create_cluster(
             identity = new_dir.load_or_create_identity(random_below)
             node_id = identity.node_id
             public_key = identity.key
-            cluster_id = 1 + random_below(NODE_ID_LIMIT - 1)
+            source_id = state.cluster_id or state.source_cluster_id or state.backup_id
+            cluster_id = choose_recovered_id(source_id, random_below)
 
             members = (Member(node_id, VOTER, raft_address, client_address, public_key),)
             configuration = Configuration(

@@ -22,6 +22,7 @@ from danube_raft.storage.recovered_dir import RecoveredDir
 from danube_raft.storage.recovery import LogPosition
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.entry import VOTER, Member, unpack_configuration
+from danube_raft.wire.lineage import is_same_lineage
 from danube_raft.wire.peer import NodeInfo
 from tests.support.storage.data_dirs import CLUSTER, ENTRIES, NODE, build_data_dir, sample_entries
 from tests.support.storage.disk_calls import DiskCalls
@@ -96,6 +97,7 @@ def test_recover_applies_every_entry_of_the_data_directory(run, tmp_path, layout
     new_identity = read_identity(path)
     assert new_identity.node_id != NODE
     assert new_identity.cluster_id != CLUSTER
+    assert is_same_lineage(new_identity.cluster_id, CLUSTER)
     assert read_configuration(machine).members == (Member(new_identity.node_id, VOTER, RAFT, CLIENT, new_identity.key),)
     assert read_data_dir(path / "set-aside", OLD_IDENTITY).machine.revision == build_state().revision
 
