@@ -1,4 +1,4 @@
-"""The option `--consistency` of the commands that copy data out of the cluster, such as `snapshot save` and `export`.
+"""The option `--consistency` of the commands that list or copy data, such as `ls`, `export` and `snapshot save`.
 
 They are linearizable by default, which needs a quorum. After quorum loss, their error suggests `--consistency stale`.
 A stale result always comes with a warning, because nothing in it shows that writes are missing.
@@ -36,14 +36,24 @@ CopyConsistencyOption = Annotated[
 
 
 @contextmanager
-def explain_consistency(consistency: CopyConsistency, result_name: str) -> Iterator[None]:
-    """Warn after a stale read, or add the remedy to the error of a linearizable read that lacked a quorum."""
+def suggest_stale_option(result_name: str) -> Iterator[None]:
+    """Name the option in the error of a linearizable read that lacked a quorum."""
     try:
         yield
     except (NoLeader, Timeout) as error:
-        if consistency is CopyConsistency.STALE:
-            raise
+        from danube_raft.wire.client import STALE_READ_HINT
+
+        cause = error.message.removesuffix(f". {STALE_READ_HINT}")
         remedy = f"Without a quorum, pass --consistency stale; the {result_name} may then lack acknowledged writes"
-        raise type(error)(f"{error.message}. {remedy}", error.details) from None
+        raise type(error)(f"{cause}. {remedy}", error.details) from None
+
+
+@contextmanager
+def explain_consistency(consistency: CopyConsistency, result_name: str) -> Iterator[None]:
+    """Warn after a stale read, or add the remedy to the error of a linearizable read that lacked a quorum."""
     if consistency is CopyConsistency.STALE:
+        yield
         warn(f"the {result_name} may lack acknowledged writes, because it was read with --consistency stale")
+    else:
+        with suggest_stale_option(result_name):
+            yield

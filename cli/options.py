@@ -159,8 +159,8 @@ KeysOnlyOption = Annotated[bool, typer.Option("--keys-only", help="Print the key
 class Consistency(StrEnum):
     """Values of --consistency."""
 
-    SESSION = "session"
     LINEARIZABLE = "linearizable"
+    SESSION = "session"
     STALE = "stale"
 
 
@@ -168,10 +168,11 @@ ConsistencyOption = Annotated[
     Consistency | None,
     typer.Option(
         "--consistency",
-        metavar="session|linearizable|stale",
+        metavar="linearizable|session|stale",
         case_sensitive=False,
-        help="Consistency level. A linearizable read reflects every write acknowledged before it. Session and stale "
-        "reads return the state of the responding node, which may lag slightly. [default: session]",
+        help="Consistency level. A linearizable read reflects every write acknowledged before it, and needs a "
+        "quorum. Session and stale reads return the state of the responding node, which may lag. "
+        "[default: linearizable]",
     ),
 ]
 
@@ -311,7 +312,7 @@ class Settings:
         """Return the format that the user selected, or else the command's `default`."""
         return self.output or default
 
-    def store(self, *, raw: bool = False) -> MetadataStore:
+    def store(self, *, raw: bool = False, consistency: str = Consistency.LINEARIZABLE.value) -> MetadataStore:
         """Open a client that returns values as bytes, because commands print what is stored.
 
         With `raw`, values are also compared as bytes.
@@ -320,7 +321,12 @@ class Settings:
         from danube_raft.client.value import JSON_TEXT
 
         return MetadataStore(
-            self.endpoints, timeout_ms=self.timeout_ms, codec=JSON_TEXT, raw=raw, key_file=self.key_file
+            self.endpoints,
+            timeout_ms=self.timeout_ms,
+            consistency=consistency,
+            codec=JSON_TEXT,
+            raw=raw,
+            key_file=self.key_file,
         )
 
     def async_store(self) -> AsyncMetadataStore:

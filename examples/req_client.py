@@ -182,7 +182,7 @@ class Client:
             self.close()
 
     def call(
-        self, op: str, *args: object, wait_ms: int = 0, consistency: str | None = None, limit_ms: float = math.inf
+        self, op: str, *args: object, wait_ms: int = 0, consistency: str = "linearizable", limit_ms: float = math.inf
     ) -> Sequence[Any]:
         """Run an operation, and return its result fields. Raises Rejected or Uncertain.
 
@@ -231,7 +231,7 @@ class Client:
         rows, token, revision, *_ = self.call("range", prefix)
         # The token makes the node read the next page at the revision of the first.
         while token is not None:
-            page, token, revision, *_ = self.call("range", prefix, None, token)
+            page, token, revision, *_ = self.call("range", prefix, None, token, consistency="session")
             rows += page
         return rows, revision
 
@@ -247,7 +247,7 @@ class Client:
         self._pid = os.getpid()
 
     def _retry_until_done(
-        self, op: str, args: Sequence[object], wait_ms: int, consistency: str | None, limit_at: float
+        self, op: str, args: Sequence[object], wait_ms: int, consistency: str, limit_at: float
     ) -> Sequence[Any]:
         """Make attempts until one has a result, or until further attempts are pointless."""
         session = self._session
@@ -341,7 +341,7 @@ class Client:
         events, revision, *_ = self.call("watch_poll", prefix, revision, POLL_MS, wait_ms=POLL_MS)
         if not events:
             # A node that is partitioned or lags has no events either. This read of one key fails over from it.
-            self.call("range", prefix, 1, consistency="linearizable")
+            self.call("range", prefix, 1)
         return events, revision
 
 

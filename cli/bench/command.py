@@ -92,7 +92,7 @@ def bench(
     clients_per_connection = -(-clients // connections)  # rounded up
     _check_value_size(value_size, key_name(key_prefix, keys), settings.timeout_ms, clients_per_connection)
 
-    read_consistency = consistency or Consistency.SESSION
+    read_consistency = consistency or Consistency.LINEARIZABLE
     metrics: dict[str, Any] = {
         "system": "danube-raft",
         "mode": f"get-{read_consistency}" if mode is BenchMode.GET else mode.value,

@@ -14,6 +14,7 @@ import typer
 
 from danube_raft.errors import InvalidArgument
 
+from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency
 from ..exit_codes import NOT_FOUND
 from ..options import (
     KeyOrPrefix,
@@ -70,20 +71,22 @@ def open_admin_store(settings: Settings, user: str = "", role: str = "") -> Iter
 
 @app.command("list")
 @with_settings()
-def list_roles(settings: Settings) -> None:
+def list_roles(settings: Settings, consistency: CopyConsistencyOption = CopyConsistency.LINEARIZABLE) -> None:
     """List the roles with their permissions."""
-    with settings.store() as store:
+    with explain_consistency(consistency, "list"), settings.store(consistency=consistency.value) as store:
         _print_roles(settings, store.roles())
 
 
 @app.command("show")
 @with_settings()
-def show_role(settings: Settings, role: RoleArgument) -> None:
+def show_role(
+    settings: Settings, role: RoleArgument, consistency: CopyConsistencyOption = CopyConsistency.LINEARIZABLE
+) -> None:
     """Show the permissions of a role.
 
     Users may always show their own roles.
     """
-    with settings.store() as store:
+    with explain_consistency(consistency, "result"), settings.store(consistency=consistency.value) as store:
         roles = store.roles(role)
     if role not in roles:
         fail(f"role {escape_controls(role)} does not exist", NOT_FOUND)

@@ -25,6 +25,7 @@ from danube_raft.errors import ConfigInvalid, DanubeRaftError, InvalidArgument, 
 from danube_raft.node.system.terminal import escape_for_terminal
 
 from ..confirmation import YesOption, confirm_changes
+from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency
 from ..exit_codes import NOT_FOUND
 from ..options import Settings, command_group, parse_text_argument, read_stdin, with_settings
 from ..output import Format, escape_controls, fail, print_line, show, show_fields, warn
@@ -82,23 +83,25 @@ class _Permissions(NamedTuple):
 
 @app.command("list")
 @with_settings()
-def list_users(settings: Settings) -> None:
+def list_users(settings: Settings, consistency: CopyConsistencyOption = CopyConsistency.LINEARIZABLE) -> None:
     """List the users.
 
     Shows each user's paths, key owners and roles, and whether the user has a password.
     """
-    with settings.store() as store:
+    with explain_consistency(consistency, "list"), settings.store(consistency=consistency.value) as store:
         _print_users(settings, store.users())
 
 
 @app.command("show")
 @with_settings()
-def show_user(settings: Settings, name: UserArgument) -> None:
+def show_user(
+    settings: Settings, name: UserArgument, consistency: CopyConsistencyOption = CopyConsistency.LINEARIZABLE
+) -> None:
     """Show one user.
 
     The columns are the same as for `user list`. Users may always show themselves.
     """
-    with settings.store() as store:
+    with explain_consistency(consistency, "result"), settings.store(consistency=consistency.value) as store:
         users = store.users(name)
     if name not in users:
         fail(f"user {escape_controls(name)} does not exist", NOT_FOUND)

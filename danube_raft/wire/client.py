@@ -11,7 +11,7 @@ order.
 In a request, every field except version, op and request id may be nil, and trailing arguments may be omitted. A nonzero
 status is an error code (see `danube_raft.errors`), in which case the result is [message, details].
 
-    consistency    nil or "session" | "linearizable" | "stale"
+    consistency    nil or "linearizable" | "session" | "stale"
     min_revision   nil | [cluster id, revision]: the latest that the client has seen; other clusters reject the request
     key            a string, or bytes if it is not valid UTF-8
 
@@ -91,6 +91,8 @@ LARGE_REQUEST_BELOW_LEVEL = "large request"
 SESSION = "session"
 LINEARIZABLE = "linearizable"
 STALE = "stale"
+STALE_READ_HINT = 'Without a quorum, only the consistency level "stale" works, and it may miss acknowledged writes'
+"""The last sentence of the error of a read that has lacked a leader."""
 
 PUT_EVENT: Final = 0
 DELETE_EVENT: Final = 1

@@ -6,7 +6,6 @@ from typing import Annotated, NamedTuple
 from danube_raft.wire import arguments, permissions
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import (
-    ADMIN,
     EMPTY_PREFIX,
     READ,
     UNBOUNDED,
@@ -202,7 +201,7 @@ class LockListResult(NamedTuple):
     is_complete: bool
 
 
-class LockListOp(Operation[LockListResult], name="lock_list", kind=ADMIN):
+class LockListOp(Operation[LockListResult], name="lock_list", kind=READ):
     """List the held locks under a prefix.
 
     Result: [name, holder's record, remaining milliseconds of its lease, number of waiters] for each lock, and whether

@@ -176,6 +176,7 @@ def test_operations_have_expected_read_write_or_internal_kind():
     ]  # fmt: skip
     assert {op for op, kind in kinds.items() if kind == READ} == {
         "get",
+        "lock_list",
         "read_txn",
         "range",
         "get_children",

@@ -53,6 +53,7 @@ from danube_raft.errors import (
     Timeout,
     Unauthenticated,
 )
+from danube_raft.wire.client import SESSION
 
 OnChange: TypeAlias = Callable[[list[Event]], object]
 """A callback that receives the events of one revision, each with the previous record."""
@@ -252,7 +253,7 @@ class AsyncConnection(AsyncManagedResource):
         """Send an empty read, which triggers member discovery in an otherwise idle client."""
         with suppress(TimeoutError, *TRANSIENT_ERRORS):
             async with asyncio.timeout(STATE_CHECK_INTERVAL_MS / 1_000):
-                await self._store._call(empty_read())  # noqa: SLF001 -- internal to the client
+                await self._store._call(empty_read(), SESSION)  # noqa: SLF001 -- internal to the client
 
     async def _wait_for_revision(self, revision: int, timeout_ms: int) -> None:
         """Wait until all events up to a revision have been applied. Raises Timeout."""

@@ -42,7 +42,7 @@ from danube_raft.wire.cluster_operations import LeadershipPollOp, MembersOp
 from danube_raft.wire.key_operations import RangeOp
 
 Consistency = str | None
-"""`session`, `linearizable` or `stale`. None selects the client's default consistency level."""
+"""`linearizable`, `session` or `stale`. None selects the client's default consistency level."""
 T = TypeVar("T")
 
 
@@ -53,7 +53,7 @@ class AsyncStoreBase:
         self,
         endpoints: str | Sequence[str],
         timeout_ms: int = TIMEOUT_MS,
-        consistency: str = SESSION,
+        consistency: str = LINEARIZABLE,
         codec: Codec = JSON,
         raw: bool = False,
         key: str | None = None,
@@ -68,7 +68,8 @@ class AsyncStoreBase:
 
         self._endpoints = Endpoints.parse(endpoints)
         self._timeout_ms = timeout_ms
-        self._consistency = consistency
+        # A node of release 0.11.0 would take a missing level for `session`.
+        self._consistency = consistency or LINEARIZABLE
         self._codec: Codec = RAW if raw else codec
         self._pool = AsyncPool(Keyring(key, key_file))
         self._callback_gate = CallbackGate()

@@ -137,10 +137,10 @@ class AsyncMetadataStore(AsyncStoreBase):
         endpoints: Client addresses of the nodes, as `"host:port,host:port"` or a sequence of `"host:port"`. The client
             discovers the other members of the cluster automatically.
         timeout_ms: Timeout of each request in milliseconds, including all retries.
-        consistency: Default consistency level of reads. `"session"` reads a node's local state, but never returns data
-            older than this client has already read or written. `"linearizable"` reflects every write that was
-            acknowledged before the read started, and requires a quorum. `"stale"` reads a node's local state, however
-            far it lags.
+        consistency: Default consistency level of reads. `"linearizable"` reflects every write that was acknowledged
+            before the read started, and requires a quorum. `"session"` reads a node's local state, but never returns
+            data older than this client has already read or written. `"stale"` reads a node's local state, however far
+            it lags.
         codec: An object with the methods `encode(value) -> bytes` and `decode(data)`. The default encodes JSON.
         raw: Store and return values as bytes. Overrides `codec`.
         key: The text of an access key. Mutually exclusive with `key_file`.
@@ -315,7 +315,7 @@ class AsyncMetadataStore(AsyncStoreBase):
     async def revision(self, *, consistency: Consistency = None) -> int:
         """Return the current revision of the store.
 
-        With `consistency="linearizable"`, the revision includes every write that was acknowledged before the call.
+        By default, the revision includes every write that was acknowledged before the call.
         """
         call = await self._call(operation.empty_read(), consistency)
         return call.revision

@@ -51,7 +51,12 @@ from danube_raft.client.core.call_states import (
     CallState,
 )
 from danube_raft.client.core.endpoints import Endpoints
-from danube_raft.client.core.final_errors import build_sent_error, build_unsent_error, uncertain_member_change_error
+from danube_raft.client.core.final_errors import (
+    build_sent_error,
+    build_unsent_error,
+    suggest_stale_read,
+    uncertain_member_change_error,
+)
 from danube_raft.client.core.handshake_failures import HandshakeFailures
 from danube_raft.client.core.hedging import MAX_HEDGED_REQUEST_BYTES, LatencyClass, has_omitted_records
 from danube_raft.client.core.large_request import LargeRequest
@@ -192,7 +197,8 @@ class Call:
         """The cluster that the request is for, or 0 if it is not known yet."""
         if traits.has_side_effects:
             self._request_kind = WRITES
-        elif consistency == wire.LINEARIZABLE:
+            self._consistency = None
+        elif traits.is_read and consistency == wire.LINEARIZABLE:
             self._request_kind = QUORUM_READS
         else:
             self._request_kind = LOCAL_READS
@@ -404,7 +410,7 @@ class Call:
         encoder = self._encoder
         lock_wait_ms = max(0, round(self._time_limits.lock_wait_deadline - now)) if self.is_lock else 0
         is_large = encoder.large_request is not None
-        timeout_ms = self._time_limits.node_timeout_ms(now, lock_wait_ms, is_large)
+        timeout_ms = self._time_limits.node_timeout_ms(now, lock_wait_ms, is_large, self._request_kind == QUORUM_READS)
 
         # A hedge may precede the current attempt, which is already encoded.
         is_hedge_of_attempt = self._state != BETWEEN_ATTEMPTS and request_id != self._current_request_id
@@ -762,6 +768,9 @@ class Call:
             history.settle(request_id)
         elif self._traits.reports_progress and type(error.details) is int:
             self._time_limits.record_progress(error.details, now)
+        if self._request_kind == QUORUM_READS and isinstance(error, errors.NoLeader):
+            # This response comes just before the deadline, when the current attempt may be waiting at a frozen node.
+            history.last_error = error
         if request_id in history.hedge_ids:
             return
 
@@ -833,7 +842,9 @@ class Call:
 
         serial = self._encoder.serial
         write_id = None if serial is None else {"client_id": self._session.client_id, "serial": serial}
-        return build_sent_error(op, self._history, self._endpoints, timeout_ms, write_id)
+        error = build_sent_error(op, self._history, self._endpoints, timeout_ms, write_id)
+        may_lack_quorum = isinstance(error, errors.NoLeader) or self._history.last_error is None
+        return suggest_stale_read(error) if may_lack_quorum and self._request_kind == QUORUM_READS else error
 
     # ---------------------------------------------------------------- shared steps
 

@@ -10,6 +10,7 @@ from danube_raft.client.core.attempt_history import AttemptHistory
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.handshake_failures import HandshakeFailures
 from danube_raft.net import describe_dns_failures
+from danube_raft.wire.client import STALE_READ_HINT
 
 
 def build_unsent_error(endpoints: Endpoints, failures: HandshakeFailures, timeout_ms: int) -> errors.DanubeRaftError:
@@ -49,6 +50,12 @@ def build_sent_error(
     if not endpoints.has_responded:
         message += "; check that the endpoints are client ports"
     return errors.Timeout(message)
+
+
+def suggest_stale_read(error: errors.DanubeRaftError) -> errors.DanubeRaftError:
+    """Return the error of a linearizable read, with the level that would work without a quorum."""
+    cause = error.message.removesuffix(f". {STALE_READ_HINT}")
+    return type(error)(f"{cause}. {STALE_READ_HINT}", error.details)
 
 
 def uncertain_member_change_error(error: errors.DanubeRaftError) -> errors.DanubeRaftError:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from danube_raft.client.core.hedging import LatencyKind
 from danube_raft.wire.client import needs_deduplication_serial
-from danube_raft.wire.declarations import WRITE
+from danube_raft.wire.declarations import READ, WRITE
 from danube_raft.wire.operations import OPERATIONS
 
 
@@ -22,6 +22,8 @@ class OperationTraits(NamedTuple):
     """It carries a serial, so the nodes apply it exactly once, however many attempts arrive."""
     has_side_effects: bool = False
     """It may change the cluster. True for every write, and for the operations that are repeated without a serial."""
+    is_read: bool = False
+    """It reads the store at the consistency level that it names."""
     latency_kind: LatencyKind | None = None
     """The requests whose latency sets its hedge delay. None if it is not hedged for being slow, because it blocks,
     describes one node or does unbounded work."""
@@ -73,6 +75,7 @@ def _build_traits(op: str) -> OperationTraits:
     return traits._replace(
         is_write=needs_deduplication_serial(op),
         has_side_effects=traits.has_side_effects or OPERATIONS[op].kind == WRITE,
+        is_read=OPERATIONS[op].kind == READ and not traits.is_renewal,
     )
 
 

@@ -96,13 +96,14 @@ class TimeLimits:
         """A large request can take seconds, and each retry would add as much work. Its node has just responded."""
         return max(self.attempt_timeout_ms, min(self.deadline - now, limits.MAX_REQUEST_DURATION_MS) / 2)
 
-    def node_timeout_ms(self, now: float, lock_wait_ms: int, is_large: bool) -> float:
+    def node_timeout_ms(self, now: float, lock_wait_ms: int, is_large: bool, is_quorum_read: bool) -> float:
         """Return the timeout that an attempt carries, after which the node stops working on it."""
         traits = self._traits
         remaining_ms = self.deadline - now
         max_ms: float
-        if traits.is_write:
-            # A write may be acknowledged until shortly before the deadline, because a late success completes the call.
+        if traits.is_write or is_quorum_read:
+            # The request waits at its node through an election, and a late success completes the call. The node may
+            # therefore respond until shortly before the deadline.
             is_short = remaining_ms < 10 * DEADLINE_SAFETY_MARGIN_MS
             remaining_ms -= remaining_ms / 10 if is_short else DEADLINE_SAFETY_MARGIN_MS
             max_ms = limits.MAX_REQUEST_DURATION_MS
@@ -113,7 +114,7 @@ class TimeLimits:
         elif is_large:
             max_ms = self.large_attempt_timeout_ms(now) + lock_wait_ms
         else:
-            # A response to a read is not needed after the attempt times out.
+            # Any other response is not needed after the attempt times out.
             max_ms = self.attempt_timeout_ms + lock_wait_ms
 
         timeout_ms = max_ms if max_ms < remaining_ms else remaining_ms  # `min` is slower

@@ -21,7 +21,7 @@ from danube_raft.etcd.grpc.call import Status
 from danube_raft.node.alarms import find_alarms, to_member_id
 from danube_raft.version import ETCD_VERSION
 from danube_raft.wire.byte_key import key_bytes
-from danube_raft.wire.client import REPLY_NODE_ID, REPLY_RESULT, REPLY_TERM, STALE, WireReply
+from danube_raft.wire.client import REPLY_NODE_ID, REPLY_RESULT, REPLY_TERM, SESSION, STALE, WireReply
 from danube_raft.wire.cluster_operations import AlarmOp, StatusOp
 from danube_raft.wire.key_operations import RangeOp
 from danube_raft.wire.records import CREATE_REVISION, KEY, MOD_REVISION, VALUE, VERSION, WireRecord
@@ -134,7 +134,7 @@ def hash_kv(request: Any) -> Procedure:
     page_token = None
     revision = positive_or_none(request.revision)
     while True:
-        consistency = None if page_token is None else STALE
+        consistency = SESSION if page_token is None else STALE
         reply = yield NodeRequest(RangeOp(token=page_token, revision=revision), consistency)
         page = RangeOp.read_result(reply[REPLY_RESULT:])
         checksum = _update_checksum(page.records, checksum)

@@ -56,8 +56,6 @@ from danube_raft.wire.transactions import (
     longest_list_length,
 )
 
-_OPERATIONS_ADMITTED_AS_READS = frozenset(("lock_list", "snapshot_take"))
-"""Their results contain records, so they need the same up-to-date state and permissions as a read."""
 _TXN_OPERATIONS = frozenset((TxnOp.declaration.name, ReadTxnOp.declaration.name))
 BYTES_PER_TXN_ITEM = 128
 """A condition or step takes as much memory on its way as this many bytes of a value."""
@@ -116,7 +114,8 @@ class Admission:
             )
 
         op_declaration = OPERATIONS[request.fields[OP]]
-        op_kind = READ if op_declaration.name in _OPERATIONS_ADMITTED_AS_READS else op_declaration.kind
+        # A snapshot contains records, so it needs the same up-to-date state as a read.
+        op_kind = READ if op_declaration.name == "snapshot_take" else op_declaration.kind
         needs_state = op_kind in (READ, WATCH, WRITE)
         is_write = op_kind == WRITE
         if needs_state and not self._replica.role.is_member:

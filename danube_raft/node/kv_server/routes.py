@@ -107,7 +107,7 @@ def build_routes(replica: Replica, services: Sequence[Service]) -> tuple[Route, 
         Route("lease_list", writes.propose_read_heavy_write),
         Route("lease_confirm", reads.read_with_leader_time, query=lease_confirmation.confirm),
         Route("lock", locks.acquire),
-        Route("lock_list", pace_reads(locks.list_locks)),
+        Route("lock_list", reads.read, query=locks.list_locks),
         Route("lock_waiter", reads.read, query=locks.find_waiter),
         # Watches
         Route("watch", watches.open_watch),

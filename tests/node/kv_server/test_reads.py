@@ -37,6 +37,16 @@ def send_linearizable_reads(node, *request_ids, **header):
         node.send_and_run("get", request_id, "/k1", consistency="linearizable", **header)
 
 
+@pytest.mark.parametrize("op", ["get", "range", "get_children", "get_bulk", "lock_list"])
+def test_read_without_level_needs_leader_and_names_stale(node, op):
+    node.send_and_run(op, 1, "/k1", consistency=None, timeout_ms=100)
+    assert node.replies(1) == []
+    node.advance(100)
+    ((status, _, message, *_),) = node.replies(1)
+    assert status == errors.NoLeader.code
+    assert 'consistency level "stale"' in message
+
+
 def test_session_read_of_applied_revision_is_immediate(node):
     node.send_and_run("get", 1, "/k1")
     node.send_and_run("get", 2, "/k1", min_revision=(CLUSTER_ID, node.machine.revision))

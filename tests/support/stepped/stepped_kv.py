@@ -126,9 +126,12 @@ class SteppedKv(SteppedHandler):
 
     # ---------------------------------------------------------------- clients
 
-    def send(self, op, request_id, *args, key="", envelope=ENVELOPE, host="", **header):
-        """Queue a client request for the next iteration. `key` is the public key of its connection."""
-        body = pack_request(op, request_id, *args, **header)
+    def send(self, op, request_id, *args, key="", envelope=ENVELOPE, host="", consistency="session", **header):
+        """Queue a client request for the next iteration. `key` is the public key of its connection.
+
+        Reads are session reads, because a test would otherwise have to confirm each of them as the leader.
+        """
+        body = pack_request(op, request_id, *args, consistency=consistency, **header)
         self.kv.receive(CLIENTS, FromClient(envelope, body, key, host=host), self.now)
 
     def send_and_run(self, op, request_id, *args, **header):

@@ -211,11 +211,11 @@ class SteppedNode:
 
     # ---------------------------------------------------------------- a client
 
-    def send(self, op, *args, envelope=ENVELOPE, host="", **header):
-        """Queue a request for the kv-server, and return its request ID."""
+    def send(self, op, *args, envelope=ENVELOPE, host="", consistency="session", **header):
+        """Queue a request for the kv-server, and return its request ID. Reads show this node's own state."""
         request_id = self._next_request
         self._next_request += 1
-        body = pack_request(op, request_id, *args, **header)
+        body = pack_request(op, request_id, *args, consistency=consistency, **header)
         self._queues[KV].append((CLIENTS, FromClient(envelope, body, host=host)))
         return request_id
 

@@ -82,8 +82,8 @@ class LockService(Service):
         if self._index:
             self.subscribe_to_applied_entries()
 
-    def list_locks(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
-        """Respond with up to one page of held locks, from this node's state."""
+    def list_locks(self, request: ClientRequest) -> tuple[LockListResult, int]:
+        """Return up to one page of held locks, and the number of keys visited."""
         machine = self._replica.machine
         prefix = request.parse(LockListOp).prefix
         held_locks, read_budget_cost = list_held_locks(machine.history, machine.leases, prefix, machine.cluster_ms)
@@ -95,9 +95,9 @@ class LockService(Service):
             page_bytes += len(lock.name) + wire_bytes(lock.holder)
             listed_lock_count += 1
 
-        self._read_queue.spend_budget(read_budget_cost, page_bytes)
+        self._read_queue.spend_budget(0, page_bytes)
         is_complete = listed_lock_count == len(held_locks) and read_budget_cost <= MAX_LOCK_LIST_WORK_UNITS
-        self._replica.respond(request, LockListResult(held_locks[:listed_lock_count], is_complete))
+        return LockListResult(held_locks[:listed_lock_count], is_complete), read_budget_cost
 
     def acquire(self, request: ClientRequest, now: int) -> None:
         op = request.parse(LockOp)

@@ -1,11 +1,11 @@
 """Serves each read as soon as the state is recent enough for its consistency level.
 
+- linearizable, the default: the read joins a ReadIndex round that has *not been sent yet*, and waits until the index in
+  the reply is applied. A reply also confirms the reads of all earlier rounds, because they too arrived before its round
+  was sent. If the latest round has no reply within `READ_INDEX_RETRY_MS`, another round follows. The earlier rounds
+  stay valid, or no read could complete on a network with a longer round trip.
 - session: this node must have applied the last revision that the client has seen. The request carries that revision
   and the cluster ID.
-- linearizable: the read joins a ReadIndex round that has *not been sent yet*, and waits until the index in the reply is
-  applied. A reply also confirms the reads of all earlier rounds, because they too arrived before its round was sent.
-  If the latest round has no reply within `READ_INDEX_RETRY_MS`, another round follows. The earlier rounds stay valid,
-  or no read could complete on a network with a longer round trip.
 - stale: served immediately.
 - `lease_confirm`, at any level: joins a round too, but waits only for the leader's commit index. The read index also
   covers commit offers, which stay uncommitted while the followers' disks are stalled.
@@ -41,7 +41,15 @@ from danube_raft.node.kv_server.clients.requests import (
 from danube_raft.node.kv_server.data.read_waiters import ReadBarrier, ReadWaiters
 from danube_raft.node.kv_server.data.watch_heartbeats import WatchHeartbeats
 from danube_raft.node.kv_server.service import Replica, Service, Stage
-from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, MIN_REVISION, MIN_REVISION_NUMBER, OP, STALE
+from danube_raft.wire.client import (
+    CONSISTENCY,
+    LINEARIZABLE,
+    MIN_REVISION,
+    MIN_REVISION_NUMBER,
+    OP,
+    STALE,
+    STALE_READ_HINT,
+)
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.key_operations import GetOp
 from danube_raft.wire.lease_operations import LeaseConfirmOp
@@ -243,7 +251,7 @@ class ReadService(Service):
     def read(self, request: ClientRequest, now: int) -> None:
         """Serve or queue a read. Raises an error if the read is rejected."""
         consistency_level = request.fields[CONSISTENCY]
-        if consistency_level == LINEARIZABLE:
+        if consistency_level is None or consistency_level == LINEARIZABLE:
             self._join_next_round(request, skips_offers=False)
             return
 
@@ -401,7 +409,8 @@ class ReadService(Service):
         else:
             stage = STAGE_READ_INDEX
             error = NoLeader(
-                "timed out waiting for a leader to confirm the read; check that a majority of the nodes are running"
+                "timed out waiting for a leader to confirm the read; check that a majority of the nodes are running. "
+                + STALE_READ_HINT
             )
 
         if self._replica.slow_log.is_slow(now - request.arrived_at):
