@@ -22,6 +22,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from contextlib import nullcontext
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -29,6 +30,7 @@ import typer
 
 from danube_raft.errors import PermissionDenied
 
+from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency, suggest_stale_option
 from ..exit_codes import FAILED, NOT_FOUND
 from ..json_text import (
     NonFiniteNumberError,
@@ -41,6 +43,7 @@ from ..json_text import (
 )
 from ..lease_id import resolve_lease_id
 from ..options import (
+    Consistency,
     ConsistencyOption,
     KeyArgument,
     KeyOrPrefix,
@@ -88,9 +91,7 @@ VALUE_HELP = (
     '{ [ or " must be valid JSON. `-` reads stdin. If a value starts with a dash, put `--` before KEY. '
     "A number that readers would print differently, such as 1.10 or 77950e8, is rejected: use --text for a string."
 )
-EMPTY_STDIN_MESSAGE = (
-    "stdin is empty: check the command before the pipe. For an empty value, pass '' instead of -"
-)
+EMPTY_STDIN_MESSAGE = "stdin is empty: check the command before the pipe. For an empty value, pass '' instead of -"
 LeaseOption = Annotated[
     str | None,
     typer.Option(
@@ -252,7 +253,8 @@ def get(
         raise typer.BadParameter(f"{'--count' if count else '--limit'} works only with --prefix")
 
     output_format = settings.format()
-    with settings.store() as store:
+    is_stale = consistency is Consistency.STALE
+    with nullcontext() if is_stale else suggest_stale_option("result"), settings.store() as store:
         if count:
             key_count = store.count(key, revision=revision, consistency=consistency)
             show_result(output_format, {"count": key_count}, str(key_count))
@@ -291,12 +293,13 @@ def ls(
     path: Annotated[
         str, typer.Argument(metavar="[PATH]", help="Path to list. [default: the top level]", parser=parse_key_argument)
     ] = "",
+    consistency: CopyConsistencyOption = CopyConsistency.LINEARIZABLE,
 ) -> None:
     """List the direct children of a path.
 
     Keys are listed like the entries of a directory. A child that has keys below it is shown with a trailing slash.
     """
-    with settings.store() as store:
+    with explain_consistency(consistency, "list"), settings.store(consistency=consistency.value) as store:
         children = _list_children(store, path)
     lines = list(map(format_key, children))
     show(settings.format(), list(map(key_to_json, children)), ["KEY"], [[key] for key in lines], lines)
