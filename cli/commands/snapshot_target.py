@@ -2,7 +2,8 @@
 
 An unencrypted snapshot for a file or a stream is downloaded straight to that target. Any other snapshot is downloaded
 into a temporary file, and then stored and verified like a scheduled backup. The target is checked first, so that no
-node takes a snapshot in vain.
+node takes a snapshot in vain. An unencrypted snapshot is never stored under an encrypted file's name, or beside
+encrypted backups, because their owner protects neither.
 """
 
 from __future__ import annotations
@@ -17,7 +18,13 @@ from typing import NamedTuple
 
 import typer
 
-from danube_raft.backup.catalog import ENCRYPTED_SUFFIX, backup_name, find_backups, unfinished_name
+from danube_raft.backup.catalog import (
+    ENCRYPTED_SUFFIX,
+    backup_name,
+    find_backups,
+    find_encrypted_backup,
+    unfinished_name,
+)
 from danube_raft.backup.encryption import AgeKey
 from danube_raft.backup.location import BackupDirectory, Location
 from danube_raft.backup.s3 import S3Prefix, split_object_url
@@ -55,10 +62,10 @@ def save_to_target(
 ) -> SavedBackup:
     """Save the snapshot that `download` writes to a path. `download` returns the endpoint and the metadata."""
     if target.endswith(ENCRYPTED_SUFFIX) and not recipients:
-        problem = f"the name ends in {ENCRYPTED_SUFFIX}, but without --recipient the snapshot is not encrypted"
-        if is_url(target):
-            raise typer.BadParameter(problem)
-        warn(problem)
+        raise typer.BadParameter(
+            f"{target} ends in {ENCRYPTED_SUFFIX}, but without a recipient the snapshot is not encrypted: pass "
+            "--recipients-file or --recipient, or choose another name"
+        )
 
     with ExitStack() as cleanup:
         location, name = _open_backup_location(target)
@@ -67,6 +74,8 @@ def save_to_target(
             path = cleanup.enter_context(staged_output(Path(target)))
             check_writable(path)
             if not recipients:
+                if path.parent != DESCRIPTOR_DIRECTORY:
+                    _reject_encrypted_location(BackupDirectory(path.parent))
                 return SavedBackup(target, *download(path))
             if path.parent == DESCRIPTOR_DIRECTORY:
                 snapshot_path = cleanup.enter_context(temporary_file())
@@ -75,6 +84,8 @@ def save_to_target(
             location = BackupDirectory(path.parent)
             name = path.name
 
+        if not recipients:
+            _reject_encrypted_location(location)
         if not name:
             _wait_for_unused_name(location)
         started_at = time.time()
@@ -96,11 +107,6 @@ def save_to_target(
             checksum = store_verified(location, chunks, name, temporary_name, meta.size)
 
         address = target if is_file_or_stream else location.address(name)
-        if not recipients and _has_encrypted_backup(location):
-            warn(
-                f"{address} is not encrypted, although other backups in that location are: if that is a mistake, "
-                "delete the file, and pass --recipients-file"
-            )
         return SavedBackup(address, endpoint, meta, checksum.sha256 if recipients else None)
 
 
@@ -126,11 +132,15 @@ def _wait_for_unused_name(location: Location) -> None:
             time.sleep(1 - now % 1)
 
 
-def _has_encrypted_backup(location: Location) -> bool:
-    # The backup is already saved, so a location that cannot be listed must not fail the command.
+def _reject_encrypted_location(location: Location) -> None:
+    """Raise typer.BadParameter if the location holds an encrypted backup."""
+    # A directory may be writable but not readable.
     with suppress(DanubeRaftError):
-        return any(backup.is_encrypted for backup in find_backups(location.list_files(), time.time()))
-    return False
+        if name := find_encrypted_backup(location.list_files()):
+            raise typer.BadParameter(
+                f"{location.address()} holds encrypted backups, such as {name}, but without a recipient this snapshot "
+                "is not encrypted: pass --recipients-file or --recipient, or save it elsewhere"
+            )
 
 
 def _open_backup_location(target: str) -> tuple[BackupDirectory | S3Prefix | None, str]:

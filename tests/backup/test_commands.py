@@ -143,7 +143,7 @@ def test_identity_for_unencrypted_backup_prints_warning(key_files, tmp_path, cap
 
 @pytest.mark.parametrize("lead", [-1, 0, 1])
 @pytest.mark.parametrize("latest", ["readable", "encrypted", "corrupt"])
-def test_stale_snapshot_ranks_below_a_more_recent_backup(tmp_path, capfd, latest, lead):
+def test_stale_snapshot_ranks_below_a_more_recent_backup(tmp_path, capfd, key_files, latest, lead):
     """The snapshot is `lead` entries and seconds ahead of the latest backup."""
     machine, directory = old_machine(), tmp_path / "backups"
     machine.set_feature_level(FEATURE_LEVEL)
@@ -153,6 +153,7 @@ def test_stale_snapshot_ranks_below_a_more_recent_backup(tmp_path, capfd, latest
     for name in names:
         (directory / name).write_bytes(content)
     machine.applied_index += lead
+    recipients = read_recipients(Path(key_files[0])) if latest == "encrypted" else []
 
     def download(path):
         path.write_bytes(save_snapshot(tmp_path, machine).read_bytes())
@@ -160,7 +161,7 @@ def test_stale_snapshot_ranks_below_a_more_recent_backup(tmp_path, capfd, latest
 
     def save(wall_ms):
         machine.wall_ms = wall_ms
-        return Path(save_to_target(str(directory), [], download, is_stale=True).address)
+        return Path(save_to_target(str(directory), recipients, download, is_stale=True).address)
 
     saved, is_latest = save((1_000 + lead) * 1_000), lead > 0 or (lead, latest) == (0, "readable")
     assert ("does not become the latest backup" not in capfd.readouterr().err) == is_latest
@@ -237,17 +238,26 @@ def test_list_names_a_bounded_number_of_omitted_files(run, capfd, tmp_path):
 
 
 @pytest.mark.slow
-def test_plaintext_in_encrypted_series_prints_warnings(s3, capfd, endpoints, key_files, tmp_path):
-    (directory := tmp_path / "series").mkdir()
-    (directory / backup_name(1, 0, is_encrypted=True)).touch()
-    assert "is not encrypted, although" in run_for_stderr(capfd, "snapshot", "save", directory, *endpoints)
+def test_plaintext_in_encrypted_prefix_is_rejected(s3, run, capfd, endpoints, key_files):
     url = f"s3://{BUCKET}/series"
-    save = "snapshot", "save", url, *endpoints
-    assert "not encrypted" not in run_for_stderr(capfd, *save)
+    run("snapshot", "save", url, *endpoints)
     assert "--identity was not used" in run_for_stderr(capfd, "snapshot", "status", url, "--identity", key_files[1])
-    assert "not encrypted" not in run_for_stderr(capfd, *save, "--recipients-file", key_files[0])
-    for _ in range(2):
-        assert "is not encrypted, although" in run_for_stderr(capfd, *save)
+    run("snapshot", "save", url, *endpoints, "--recipients-file", key_files[0])
+    names = s3.names("series")
+    for target in (url, f"{url}/named.snap"):
+        assert "holds encrypted backups" in run("snapshot", "save", target, *endpoints, code=2)
+    assert s3.names("series") == names
+
+
+def test_plaintext_needs_a_plain_name_and_directory(run, endpoints, tmp_path):
+    (directory := tmp_path / "series").mkdir()
+    assert "ends in .age" in run("snapshot", "save", directory / "backup.snap.age", *endpoints, code=2)
+    (encrypted := directory / backup_name(1, 0, is_encrypted=True)).touch()
+    (link := tmp_path / "link.snap").symlink_to(encrypted)
+    for target in (directory, directory / "named.snap", link):
+        assert "holds encrypted backups" in run("snapshot", "save", target, *endpoints, code=2)
+    assert (list(directory.iterdir()), encrypted.read_bytes()) == ([encrypted], b"")
+    run("snapshot", "save", tmp_path / "elsewhere.snap", *endpoints)
 
 
 @pytest.mark.slow

@@ -70,6 +70,18 @@ def _fake_clock_and_snapshot(tmp_path, monkeypatch):
     monkeypatch.setattr(s3_module, "MAX_RETRIES", 0)
 
 
+def test_node_without_recipients_adds_nothing_to_encrypted_backups(tmp_path):
+    (directory := tmp_path / "backups").mkdir()
+    (directory / backup_name(CLUSTER + 1, 0, is_encrypted=True)).touch()
+    (encrypted := directory / backup_name(CLUSTER, 0, is_encrypted=True)).touch()
+    files = set(directory.iterdir())
+    node = Node(str(directory), keep_count=1)
+    assert (node.back_up(), set(directory.iterdir())) == (None, files)
+    assert "has no backup_recipients_file" in node._view.backup["backup_error"]
+    encrypted.unlink()
+    assert Node(str(directory), keep_count=1).back_up()
+
+
 @pytest.mark.parametrize("seed", series(10, long=500))
 def test_retention_in_a_directory_matches_model(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)

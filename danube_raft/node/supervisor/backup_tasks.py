@@ -19,14 +19,14 @@ from collections.abc import Collection
 from contextlib import closing
 from pathlib import Path
 
-from danube_raft.backup.catalog import BackupFile, backup_name, find_backups, unfinished_name
+from danube_raft.backup.catalog import BackupFile, backup_name, find_backups, find_encrypted_backup, unfinished_name
 from danube_raft.backup.encryption import AgeKey, read_recipients
 from danube_raft.backup.location import ProgressCallback
 from danube_raft.backup.retention import delete_expired_files
 from danube_raft.backup.transfer import open_location, read_snapshot_chunks, store_verified
 from danube_raft.backup.volume import BackupVolume
 from danube_raft.config.values import is_url
-from danube_raft.errors import DanubeRaftError
+from danube_raft.errors import ConfigInvalid, DanubeRaftError
 from danube_raft.node.system.child_process import ERROR, PROGRESS, RESULT, prepare_child, read_request, send_message
 from danube_raft.storage.files import convert_os_errors
 from danube_raft.wire.status import BackupStatus
@@ -80,6 +80,8 @@ class BackupTasks:
     ) -> tuple[str, str, int, str]:
         """Store the snapshot as a backup. Returns the backup's name, address, size and SHA-256."""
         recipients = self._read_recipients()
+        if not recipients:
+            self._reject_encrypted_location(cluster_id)
         name = backup_name(cluster_id, started_at, is_encrypted=bool(recipients))
         path = Path(snapshot_path)
         with convert_os_errors(path, "read"):
@@ -91,6 +93,14 @@ class BackupTasks:
                 self._location, chunks, name, unfinished_name(cluster_id, node_id), snapshot_bytes
             )
         return name, self._location.address(name), *checksum
+
+    def _reject_encrypted_location(self, cluster_id: int) -> None:
+        """Keep a node that lacks the setting from publishing the data that the other nodes encrypt."""
+        if name := find_encrypted_backup(self._location.list_files(), cluster_id):
+            raise ConfigInvalid(
+                f"backup_dir holds encrypted backups of this cluster, such as {name}, but this node has no "
+                "backup_recipients_file: set it, or for unencrypted backups, move the encrypted ones elsewhere"
+            )
 
     def apply_retention(
         self, cluster_id: int, newest_name: str, keep_count: int, verified_names: Collection[str] | None = None
