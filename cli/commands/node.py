@@ -10,10 +10,12 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 
 import typer
+from typer.core import TyperCommand
 
 from danube_raft.errors import (
     DanubeRaftError,
@@ -165,7 +167,23 @@ def _check_stop(settings: Settings, endpoints: Sequence[str], node: str, wait_ms
     return FAILED if objection else SUCCESS
 
 
-@app.command()
+_ONLY_ETCD_KEEPS_REVISIONS: Final = (
+    "--bump-revision 0 requires --from with a file that etcd wrote: the revisions of danube-raft always jump"
+)
+
+
+class _RecoverCommand(TyperCommand):
+    """Makes the value of --bump-revision optional, which typer cannot declare."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        completed_args = [
+            f"{arg}=1" if arg == "--bump-revision" and next_arg.startswith("-") else arg
+            for arg, next_arg in pairwise([*args, "-"])
+        ]
+        return super().parse_args(ctx, completed_args)
+
+
+@app.command(cls=_RecoverCommand)
 @with_node_settings(
     "data_dir", "raft_listen", "client_listen", "raft_advertise", "client_advertise", "seed_nodes", "cluster_key_file",
     "insecure",
@@ -194,13 +212,16 @@ def recover(
         ),
     ] = False,
     bump_revision: Annotated[
-        bool,
+        int,
         typer.Option(
             "--bump-revision",
-            help="Advance the revision and drop the history. Use this if etcd accepted writes after the snapshot was "
-            "taken.",
+            metavar="0|1",
+            min=0,
+            max=1,
+            help="1 advances the revision past those that the old cluster may have issued, and drops the key history. "
+            "0 keeps both, for a planned move from an etcd that accepted no write after its snapshot.",
         ),
-    ] = False,
+    ] = 1,
 ) -> None:
     """Start a new cluster after quorum loss, or from etcd.
 
@@ -212,6 +233,8 @@ def recover(
 
     if identity is not None and snapshot is None:
         raise typer.BadParameter("--identity requires --from")
+    if not bump_revision and snapshot is None:
+        raise typer.BadParameter(_ONLY_ETCD_KEEPS_REVISIONS)
     config = _load_node_config(options)
     _warn_about_unknown_variables()
     if snapshot is None:
@@ -221,7 +244,7 @@ def recover(
 
     # Reading the snapshot can take minutes, so the first check cannot know the backup yet.
     sibling = check_seeds(config, backup_id=None)
-    state = _read_snapshot(config, snapshot, identity, skip_unsupported, bump_revision)
+    state = _read_snapshot(config, snapshot, identity, skip_unsupported, bool(bump_revision))
     _recover(config, state, yes, sibling and check_seeds(config, choose_joinable_backup(config, state)))
 
 
@@ -270,12 +293,19 @@ def _read_snapshot(
     with snapshot_path(snapshot, identity) as path, ProgressBar("reading the snapshot"):
         state = read_snapshot(path, bump_revision, config.quota_bytes, capacity_bytes, config.max_request_bytes)
 
+    if not bump_revision and not state.continues_revisions:
+        raise typer.BadParameter(_ONLY_ETCD_KEEPS_REVISIONS)
     if state.omissions and not skip_unsupported:
         for text in state.omissions:
             warn(f"unsupported: {text}")
         raise InvalidArgument(
             f"cannot recover from {snapshot}: danube-raft does not support the items above, and nothing was changed. "
             "Remove them in etcd and take another snapshot, or use --skip-unsupported" + removal_hint(state)
+        )
+    if bump_revision and not state.cluster_id:
+        print_line(
+            "the revision jumps ahead and the key history is dropped. For a planned move from a stopped etcd, "
+            "`--bump-revision 0` keeps both"
         )
     return state
 

@@ -5,7 +5,7 @@
   is unknown which of them were.
 - `node/bootstrap/surviving_state.py` writes the files of the new cluster.
 - The new cluster ID keeps the old cluster's lineage (`wire/lineage.py`), so that running clients follow the recovery.
-- A file that etcd wrote is treated as a migration: its revisions and history are kept, so that etcd clients can resume.
+- Revisions jump, except in a planned move from etcd, which keeps them and the history so that etcd clients can resume.
 - The new files are complete before they replace the old files (`storage/recovered_dir.py`).
 """
 
@@ -54,14 +54,14 @@ def removal_hint(state: SurvivingState) -> str:
 
 def read_snapshot(
     file: Path,
-    bump_revision: bool = False,
+    bump_revision: bool = True,
     configured_quota_bytes: int = 0,
     max_state_bytes: int = MAX_INTEGER,
     max_request_bytes: int = DEFAULT_MAX_REQUEST_BYTES,
 ) -> SurvivingState:
     """Read a snapshot of danube-raft or etcd.
 
-    With `bump_revision`, etcd's revisions are not continued. `configured_quota_bytes` is the node's setting, which
+    Without `bump_revision`, etcd's revisions are continued. `configured_quota_bytes` is the node's setting, which
     becomes the quota for a file that etcd wrote. Values above its `max_request_bytes` cause warnings. For
     `max_state_bytes` and errors, see `load_native_or_etcd_snapshot`.
     """

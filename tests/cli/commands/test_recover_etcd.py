@@ -27,14 +27,27 @@ def test_snapshot_status_summarizes_etcd_file(run, tmp_path):
     assert status.items() >= expected.items()
 
 
-@pytest.mark.parametrize(
-    ("options", "revisions"),
-    [((), (4, 11)), (("--bump-revision",), (JUMP.revision_floor, JUMP.revision_floor))],
-)
-def test_recover_keeps_etcd_revisions_unless_bump_revision_is_given(recover, tmp_path, options, revisions):
-    assert recover(extract_real_file(tmp_path), *options).code == 0
+@pytest.mark.parametrize("options", ["", "--bump-revision", "--bump-revision --skip-unsupported", "--bump-revision 1"])
+def test_recover_jumps_past_etcd_revisions_by_default(recover, tmp_path, options):
+    result = recover(extract_real_file(tmp_path), *options.split())
+    assert (result.code, "`--bump-revision 0` keeps both" in result.out) == (0, True)
     history = load_recovered_state(tmp_path).history
-    assert (history.compaction_revision, history.revision) == revisions
+    assert history.compaction_revision == history.revision == JUMP.revision_floor
+
+
+@pytest.mark.parametrize("options", ["--bump-revision 0", "--bump-revision=0"])
+def test_planned_move_keeps_etcd_revisions(recover, tmp_path, options):
+    result = recover(extract_real_file(tmp_path), *options.split())
+    assert (result.code, "jumps" in result.out) == (0, False)
+    history = load_recovered_state(tmp_path).history
+    assert (history.compaction_revision, history.revision) == (4, 11)
+
+
+def test_own_state_cannot_keep_its_revisions(recover, run, tmp_path):
+    from_backup = recover(write_snapshot_file(tmp_path, Driver().machine), "--bump-revision", "0")
+    from_directory = run("node", "recover", "--data-dir", str(tmp_path / "data"), "--bump-revision", "0")
+    for result in (from_backup, from_directory):
+        assert (result.code, "always jump" in result.err, (tmp_path / "data").exists()) == (2, True, False)
 
 
 def test_truncated_etcd_file_creates_no_data_directory(recover, tmp_path):
@@ -61,7 +74,7 @@ def test_recover_from_old_backup_never_reissues_ids(recover, tmp_path, through_e
     driver.execute("allocate_id", "ids", 50)
     driver.execute("lease_grant", 5_000)
     file = write_snapshot_file(tmp_path, driver.machine)
-    assert recover(EditableFile(file).save() if through_etcd else file).code == 0
+    assert recover(*((EditableFile(file).save(), "--bump-revision=0") if through_etcd else (file,))).code == 0
     machine = load_recovered_state(tmp_path)
     assert int(machine.history.records["/counters/ids"][1]) == JUMP.id_floor
     assert machine.leases.next_id == machine.new_counter_value == JUMP.id_floor
@@ -69,7 +82,7 @@ def test_recover_from_old_backup_never_reissues_ids(recover, tmp_path, through_e
 
 
 def test_counters_start_at_one_after_a_migration_from_etcd(recover, tmp_path):
-    assert recover(extract_real_file(tmp_path)).code == 0
+    assert recover(extract_real_file(tmp_path), "--bump-revision=0").code == 0
     assert load_recovered_state(tmp_path).new_counter_value == 0
 
 

@@ -147,7 +147,8 @@ class Scenario:
         is_release_0_3 = rng.random() < 0.5 and not all(new and new.version == 1 for new in changes)
         model.migrate(path, compaction, drops_deletes=not is_release_0_3 and rng.random() < 0.5)
         self.backups.append(SavedBackup(path, model.oldest, model.revision, 0))
-        state, directory = read_snapshot(path), RecoveredDir(self._directory / f"node{self.migration_count}")
+        state = read_snapshot(path, bump_revision=False)
+        directory = RecoveredDir(self._directory / f"node{self.migration_count}")
         if is_release_0_3:
             state.machine.set_feature_level(3)
         directory.acquire_for_recovery(expect_empty=True)

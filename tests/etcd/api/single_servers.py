@@ -19,13 +19,14 @@ def await_port(address):
 
 
 @contextmanager
-def running_node(directory, snapshot=None, **settings):
+def running_node(directory, snapshot=None, recover_options=(), **settings):
     address = f"127.0.0.1:{free_ports(1)[0]}"
     directory.mkdir(exist_ok=True)
     node = RealNode(directory / "node", etcd_listen=address, **settings)
     if snapshot is not None:
         addresses = "--raft-listen", node.raft_endpoint, "--client-listen", node.endpoint
-        node.run("node", "recover", "--data-dir", node.data_dir, *addresses, "--from", snapshot, check=True)
+        source = "--from", snapshot, *recover_options
+        node.run("node", "recover", "--data-dir", node.data_dir, *addresses, *source, check=True)
     with node:
         await_port(address)
         yield node, address

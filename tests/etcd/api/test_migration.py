@@ -104,7 +104,10 @@ def test_oversized_imported_value_is_readable_not_rewritable(tmp_path):
         run_command(installed_program("bin/etcdctl"), f"--endpoints={address}", "snapshot", "save", tmp_path / "db")
     (warning,) = load_native_or_etcd_snapshot(tmp_path / "db").list_warnings(DEFAULT_MAX_REQUEST_BYTES)
     assert "'/large' has 1900000 bytes" in warning
-    with running_node(tmp_path, tmp_path / "db") as (node, address), node.store(codec=RAW) as store:
+    with (
+        running_node(tmp_path, tmp_path / "db", ["--bump-revision=0"]) as (node, address),
+        node.store(codec=RAW) as store,
+    ):
         call_ok(address, "KV/Put", {"key": b"/fits", "value": values["/fits"]})
         store.put("/fits", values["/fits"])
         (record,) = call_ok(address, "KV/Range", {"key": b"/large"})["kvs"]

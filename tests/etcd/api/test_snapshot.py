@@ -72,7 +72,7 @@ def test_store_survives_migration_from_etcd_and_back(tmp_path):
         populate_store(address)
         original = observable_state(address)
         assert save(address, "1.db").returncode == 0
-    with running_node(tmp_path, tmp_path / "1.db") as (_, address):
+    with running_node(tmp_path, tmp_path / "1.db", ["--bump-revision=0"]) as (_, address):
         assert observable_state(address) == original
         assert "permission denied" in save(address, "2.db", "alice").stderr
         assert save(address, "2.db").returncode == 0
