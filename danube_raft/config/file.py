@@ -12,7 +12,6 @@ The only nested settings are those in `meta_store`, the block of a Danube broker
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Callable, Iterator
 from dataclasses import fields
 from pathlib import Path
@@ -22,8 +21,6 @@ from danube_raft.config.broker_file import BLOCK_NAME, BROKER_SECTIONS, Broker, 
 from danube_raft.config.settings import Config
 from danube_raft.errors import ConfigInvalid
 from danube_raft.quantity import strip_quotes
-
-log = logging.getLogger("danube_raft.config")
 
 
 class FileSettings(NamedTuple):
@@ -118,7 +115,7 @@ def read_yaml(
     """Read a YAML file whose scalars remain text, or return None if it has no content. Raises ConfigInvalid.
 
     `inspect_root` receives the text and the root of its syntax tree, which still contains duplicate keys. With
-    `like_etcd`, only the first document is read.
+    `like_etcd`, only the first document is read, and the file may be empty.
     """
     try:
         data = file.read_bytes()
@@ -131,8 +128,10 @@ def read_yaml(
 
     if is_empty and is_pipe:
         raise ConfigInvalid(f"configuration file {file} is an empty pipe: check the command that writes to it")
-    if is_empty and is_file:
-        log.warning("configuration file %s is empty and specifies no settings", file)
+    if is_empty and is_file and not like_etcd:
+        raise ConfigInvalid(
+            f"configuration file {file} is empty: check what has written it. To specify no settings, write `{{}}` to it"
+        )
 
     try:
         text = data.decode(json.detect_encoding(data))

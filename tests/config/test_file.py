@@ -1,6 +1,5 @@
 """Reading the configuration file: pipes, encodings, line endings, YAML features, names and syntax errors."""
 
-import logging
 import os
 import random
 import threading
@@ -11,6 +10,7 @@ import pytest
 import yaml
 
 from danube_raft.config import Config, load
+from danube_raft.config.file import read_yaml
 from danube_raft.config.yaml_syntax import TextLoader
 from danube_raft.errors import ConfigInvalid
 from danube_raft.node.boot import read_cluster_keys
@@ -74,18 +74,11 @@ def test_file_without_settings_yields_defaults(tmp_path, content):
     assert load(write_config(tmp_path, content)) == Config()
 
 
-def test_empty_file_is_accepted_with_a_warning(tmp_path, caplog):
-    """A failed template leaves an empty file, and a node without settings starts a single-node cluster."""
-    log = logging.getLogger("danube_raft.config")
-    log.addHandler(caplog.handler)
-    try:
-        assert load(write_config(tmp_path, "")) == Config()
-        assert "node.yaml is empty" in caplog.text
-        caplog.clear()
-        assert load(write_config(tmp_path, "# nothing yet")) == Config()
-        assert caplog.text == ""
-    finally:
-        log.removeHandler(caplog.handler)
+@pytest.mark.parametrize("content", ["", "\n", "null\n"])
+def test_empty_file_is_rejected(tmp_path, content):
+    """A failed template leaves an empty file, and a node without settings starts an empty cluster without a key."""
+    assert "node.yaml is empty" in load_error(tmp_path, content)
+    assert read_yaml(write_config(tmp_path, content), like_etcd=True) is None
 
 
 def test_cluster_key_file_can_be_a_pipe(tmp_path):
