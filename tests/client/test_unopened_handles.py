@@ -9,8 +9,7 @@ import logging
 import operator
 import re
 import threading
-from contextlib import asynccontextmanager
-from unittest import mock
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
@@ -118,11 +117,6 @@ def check_looks_empty(mirror):
     assert logging.LogRecord("", logging.INFO, "", 0, "%s", (mirror,), None).getMessage() == repr(mirror)
 
 
-def check_reads_as_empty(mirror):
-    check_looks_empty(mirror)
-    assert (dict(mirror), mirror.children(), mirror.get("/m/a"), mirror.state) == ({}, [], None, State.LOST)
-
-
 async def check_open_has_failed(mirror, store):
     await check_unopened(mirror, "Mirror")
     for apply_operator in len, lambda mirror: mirror == {}:
@@ -185,11 +179,7 @@ async def test_opening_or_failed_handle_gives_no_wrong_result(open_client, node,
         handle = HANDLES[kind](store)
         opening = asyncio.create_task(call(handle.open))
         assert await call(has_started.wait, LIMIT_S)
-        if kind == "Mirror":
-            # An application may poll a mirror that another task opens.
-            check_reads_as_empty(handle)
-        else:
-            await check_unopened(handle, kind)
+        await check_unopened(handle, kind)
 
         may_fail.set()
         with pytest.raises(errors.NoConnection):
@@ -210,26 +200,20 @@ async def test_unopened_mirror_can_be_logged_and_compared(open_client, node):
         await check_unopened(mirror, "Mirror")
 
 
-async def test_mirror_can_be_polled_before_its_opening_task_starts(open_client, danube_node):
+async def test_loading_mirror_reports_no_key_as_missing(open_client, danube_node):
     async with open_client(danube_node.endpoint) as store:
         await call(store.put, "/m/a", 1)
         mirror = store.mirror("/m/")
         is_async = isinstance(store, AsyncMetadataStore)
         opening = asyncio.create_task(mirror.open() if is_async else asyncio.to_thread(mirror.open))
-        check_reads_as_empty(mirror)
+        while not opening.done():
+            with suppress(errors.Rejected):
+                assert "/m/a" in mirror
+            await yield_control()
         await opening
         assert mirror == {"/m/a": await call(store.get, "/m/a")}
         assert mirror != store.mirror("/m/")
         await close(mirror)
-
-
-@pytest.mark.parametrize("mirror_type", [danube_raft.Mirror, danube_raft.AsyncMirror])
-async def test_open_of_a_mirror_can_be_mocked(mirror_type):
-    mirror = mock.create_autospec(mirror_type, instance=True)
-    is_async = mirror_type is danube_raft.AsyncMirror
-    assert (await mirror.open() if is_async else mirror.open()) is mirror.open.return_value
-    with mock.patch.object(mirror_type, "open") as patched_open:
-        assert isinstance(patched_open, mock.AsyncMock) == is_async
 
 
 async def test_unopened_lease_is_rejected_wherever_it_is_passed(open_client, danube_node):

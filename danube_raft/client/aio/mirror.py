@@ -19,7 +19,7 @@ import asyncio
 import math
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
-from typing import TYPE_CHECKING, Self, TypeAlias
+from typing import Self, TypeAlias
 
 from danube_raft.client.aio.cancel_scope import CancelScope
 from danube_raft.client.aio.channel import resolve_future
@@ -41,7 +41,7 @@ from danube_raft.client.aio.subscriber import (
 from danube_raft.client.aio.watch import AsyncWatch
 from danube_raft.client.core.endpoints import MEMBER_DISCOVERY_INTERVAL_MS
 from danube_raft.client.core.link import now_ms
-from danube_raft.client.core.mirror_state import MirrorContents, MirrorMapping, OpenMethod
+from danube_raft.client.core.mirror_state import MirrorContents, MirrorMapping
 from danube_raft.client.core.operation import empty_read
 from danube_raft.client.record import Event
 from danube_raft.client.state import State
@@ -296,14 +296,11 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
     Reads are served from memory, without a request. The mirror applies each revision atomically and never goes back in
     time. While it cannot follow the cluster, it is `SUSPENDED` and serves its last revision. If it fails permanently,
     for example because it exceeds `max_bytes` or loses read permission, it is `LOST` and every read raises the error.
-    A read of keys raises `Rejected` until `open` is called, and after `open` has failed.
+    A read of keys raises `Rejected` until `open` has loaded them.
     """
 
-    if not TYPE_CHECKING:
-        open = OpenMethod(AsyncConnection.open)
-
     def __init__(self, store: AsyncStoreBase, prefix: str | bytes, on_change: OnChange | None, max_bytes: int) -> None:
-        self.contents = MirrorContents(prefix, max_bytes, builds_events=on_change is not None, needs_open=True)
+        self.contents = MirrorContents(prefix, max_bytes, builds_events=on_change is not None)
         AsyncConnection.__init__(self, store)
         MirrorMapping.__init__(self, self.contents)
         self._on_change: Subscriber[list[Event]] | None = None
@@ -338,14 +335,13 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
                 await self._wait_for_revision(revision, timeout_ms)
             except Timeout as error:
                 # This is not checked before the wait, because another task may be about to open the mirror.
-                if self._contents.needs_open or self._contents.open_failure:
+                if not self._contents.is_loaded:
                     raise Timeout(f"{error.message}, because {self._contents.describe_not_open()}") from None
                 raise
 
     async def _open_first_watch(self) -> AsyncWatch:
         if self._on_change is not None:
             get_mirror_open_times()[self._on_change] = now_ms()
-        self._contents.needs_open = False
         # A mirror is unusable without its first listing, so `open` raises the error.
         try:
             return await self._open_watch()

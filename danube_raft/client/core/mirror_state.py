@@ -18,9 +18,8 @@ When a mirror fails or is closed, it drops its contents and every read raises th
 mistaken for current ones. This also applies in a forked process, where no task updates the contents, and after a
 failed `open`, until another `open` has loaded the keys.
 
-A read of keys also raises if the application has never called `open`, because the prefix would seem to be empty
-forever. The length, the truth value and comparisons do not, because libraries such as `logging` use them on any
-mapping. From the call of `open` until the first listing, the mirror is empty, and another thread or task may poll it.
+A read of keys also raises until the first listing is loaded, because existing keys would seem to be missing. The
+length, the truth value and comparisons do not, because libraries such as `logging` use them on any mapping.
 """
 
 from __future__ import annotations
@@ -39,7 +38,6 @@ from collections.abc import (
 from dataclasses import replace
 from functools import partial
 from itertools import chain, takewhile
-from types import FunctionType
 from typing import Any
 from weakref import ref
 
@@ -57,9 +55,7 @@ from danube_raft.wire.permissions import children_prefix
 class MirrorContents:
     """The records below a prefix, as of `revision`."""
 
-    def __init__(
-        self, prefix: str | bytes, max_bytes: int, builds_events: bool = True, needs_open: bool = False
-    ) -> None:
+    def __init__(self, prefix: str | bytes, max_bytes: int, builds_events: bool = True) -> None:
         self.prefix = to_plain_string(prefix)
         self.max_bytes = max_bytes
         self.builds_events = builds_events
@@ -76,8 +72,8 @@ class MirrorContents:
         self.size_bytes = 0
         """Approximate memory usage of the records."""
 
-        self.needs_open = needs_open
-        """Whether the application has yet to call `open`."""
+        self.is_loaded = False
+        """Whether `records` holds a listing."""
         self.open_failure = ""
         """Describes the error of a failed `open`, until another `open` has loaded the keys."""
         self.error: DanubeRaftError | None = None
@@ -142,6 +138,7 @@ class MirrorContents:
                 self.records.update(changes)
                 self.count += len(added_keys) - len(deleted_keys)
                 self.size_bytes = new_size_bytes
+                self.is_loaded = True
                 self.revision = revision
 
         async for key_batch in _iter_batches(added_keys):
@@ -168,6 +165,7 @@ class MirrorContents:
     def fail_open(self, error: BaseException) -> None:
         """Drop the listing of a failed `open`. After another `open`, the first call of `on_change` gets all keys."""
         self.open_failure = repr(error)
+        self.is_loaded = False
         # A reader may still be using the old containers.
         self.records = {}
         self.keys = SortedList()
@@ -197,9 +195,9 @@ class MirrorContents:
             raise type(self.error)(self.error.message, self.error.details) from self.error.__cause__
 
     def raise_if_unreadable(self) -> None:
-        """Raise the error that stopped the mirror, or Rejected if `open` has failed or was never called."""
+        """Raise the error that stopped the mirror, or Rejected unless `open` has loaded the keys."""
         self.raise_if_failed()
-        if self.needs_open or self.open_failure:
+        if not self.is_loaded or self.open_failure:
             raise Rejected(self.describe_not_open())
 
     def describe_not_open(self) -> str:
@@ -241,34 +239,6 @@ def memory_limit_error(prefix: str | bytes, max_bytes: int) -> RequestTooLarge:
     )
 
 
-class OpenMethod:
-    """A mirror's `open` method, which counts as called as soon as the application looks it up.
-
-    After `create_task(mirror.open())` or `Thread(target=mirror.open).start()`, the application may poll the mirror
-    before the method's first line has run. A wrapper function would miss the thread, and would be no coroutine
-    function. To `inspect` and `unittest.mock`, this descriptor appears as the function itself.
-    """
-
-    def __init__(self, function: FunctionType) -> None:
-        self._function = function
-        self.__doc__ = function.__doc__
-
-    def __get__(self, mirror: MirrorMapping | None, owner: type | None = None) -> object:
-        if mirror is not None:
-            mirror._contents.needs_open = False  # noqa: SLF001 -- internal to this module
-        return self._function.__get__(mirror, owner)
-
-    def __call__(self, mirror: MirrorMapping) -> object:
-        return self._function(mirror)
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._function, name)
-
-    @property  # type: ignore[misc]  # read-only, unlike the attribute of `object`
-    def __class__(self) -> type:
-        return FunctionType
-
-
 class MirrorMapping(Mapping[str, Record]):  # noqa: PLW1641 -- a mapping is not hashable
     """The read interface of both mirror classes: a read-only mapping in key order."""
 
@@ -276,6 +246,9 @@ class MirrorMapping(Mapping[str, Record]):  # noqa: PLW1641 -- a mapping is not 
         self._contents = contents
 
     def __getitem__(self, key: str | bytes) -> Record:
+        # The first listing could arrive between a failed lookup and a later check.
+        if not self._contents.is_loaded:
+            self._contents.raise_if_unreadable()
         record = self._contents.records.get(to_key(key) if isinstance(key, bytes) else key)
         if record is None:
             self._contents.raise_if_unreadable()

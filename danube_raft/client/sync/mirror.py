@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from danube_raft.client.core.mirror_state import MirrorMapping, OpenMethod
+from danube_raft.client.core.mirror_state import MirrorMapping
 from danube_raft.client.record import Event
 from danube_raft.client.runtime.shield import release_in_thread_after_gc
 from danube_raft.client.sync.managed import ManagedResource
@@ -36,13 +36,10 @@ class Mirror(ManagedResource, MirrorMapping):
     Reads are served from memory, without a request. The mirror applies each revision atomically and never goes back in
     time. While it cannot follow the cluster, it is `SUSPENDED` and serves its last revision. If it fails permanently,
     for example because it exceeds `max_bytes` or loses read permission, it is `LOST` and every read raises the error.
-    A read of keys raises `Rejected` until `open` is called, and after `open` has failed. A mirror is thread-safe.
+    A read of keys raises `Rejected` until `open` has loaded them. A mirror is thread-safe.
     """
 
     _async_resource: AsyncMirror
-
-    if not TYPE_CHECKING:
-        open = OpenMethod(ManagedResource.open)
 
     def __init__(
         self,
