@@ -269,7 +269,7 @@ def refresh(
     """Update an access key file during a rotation.
 
     The file gets one line for each cluster key that the nodes accept. Running clients reload the file when needed.
-    If the members have different cluster keys, the command names them, changes nothing, and exits with code 2.
+    If the members may have different cluster keys, the command names them, changes nothing, and exits with code 2.
     """
     from danube_raft.wire.credentials import UserKey, read_file
 

@@ -4,8 +4,8 @@ A cluster key appears here only as the public key that the client ports derive f
 have the right keys, because its host may have missed a step of the rotation:
 
 - If two members accept different keys, the refresh fails. The order may differ, as it does during the switch.
-- While a member cannot be queried, the file loses a key only to make room for another, or if the key is retired. Either
-  the operator's cluster key file confirms that, or a node that reaches the leader has only the file's second key.
+- While a member cannot be queried, the refresh also fails if it would drop a key that may not be retired. The
+  operator's cluster key file proves a retirement, as does a node that reaches the leader and has only the second key.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def fetch_current_keys(
 ) -> tuple[UserKey, ...]:
     """Return the new content of `file`. `expected_keys` are derived from a cluster key file, or empty.
 
-    Raises ConfigInvalid if the members disagree, and the client's errors if no endpoint accepts the access key.
+    Raises ConfigInvalid if the members may disagree, and the client's errors if no endpoint accepts the access key.
     """
     if expected_keys:
         store = _connect(settings, settings.endpoints, _merge_keys(expected_keys, file_keys))
@@ -67,15 +67,15 @@ def fetch_current_keys(
 
     unchecked_names = [name for name in names or ["the other members"] if name not in keys_by_name]
     if unchecked_names:
-        warn(f"cannot check the cluster keys of {', '.join(unchecked_names)}: no response")
+        unchecked_text = f"cannot check the cluster keys of {', '.join(unchecked_names)}: no response"
         is_leader_view = sum(member["match_index"] is not None for member in members) > 1
         is_retired = set(expected_keys) == set(node_keys) or (is_leader_view and node_keys == tuple(file_keys[1:]))
         if merged_keys != node_keys and not is_retired:
-            warn(
-                f"{file} still trusts a cluster key that the responding members do not have. To remove it, repeat this "
-                "command when all members respond, or with --cluster-key-file"
+            raise ConfigInvalid(
+                f"{unchecked_text}. {file} is unchanged, and still trusts a cluster key that the responding members "
+                "do not have. Repeat this command when all members respond, or with --cluster-key-file"
             )
-            return merged_keys
+        warn(unchecked_text)
     return node_keys
 
 

@@ -63,7 +63,8 @@ def refresh(run, tmp_path):
         pytest.param("no", ["n", "no"], "", 2, "no", id="missed-retire"),
         pytest.param("n", ["n", "on"], "", 2, "n", id="missed-switch-and-retire"),
         pytest.param("o", ["on", "no"], "", 0, "on", id="during-switch"),
-        pytest.param("on", ["o", UNAVAILABLE], "", 0, "on", id="only-outdated-member-responds"),
+        pytest.param("on", ["o", UNAVAILABLE], "", 2, "on", id="only-outdated-member-responds"),
+        pytest.param("no", ["n", UNAVAILABLE], "", 2, "no", id="retirement-is-unconfirmed"),
         pytest.param("no", ["n", UNAVAILABLE], "n", 0, "n", id="confirmed-by-cluster-file"),
         pytest.param("o", ["no", "no"], "no", 0, "no", id="skipped-access-key"),
         pytest.param("o", ["n"], "n", 0, "n", id="skipped-whole-rotation"),
@@ -73,14 +74,14 @@ def refresh(run, tmp_path):
 def test_refresh_after_a_missed_step(refresh, file_step, member_steps, cluster_file_step, code, expected_step):
     result, step = refresh(file_step, member_steps, cluster_file_step)
     assert (result.code, step) == (code, expected_step), result.err
-    assert ("different cluster keys" in result.err) == bool(code)
+    assert (("still trusts" if UNAVAILABLE in member_steps else "different cluster keys") in result.err) == bool(code)
     assert ("cannot check the cluster keys of member1" in result.err) == (UNAVAILABLE in member_steps)
 
 
-@pytest.mark.parametrize(("member_step", "expected_step"), [("n", "n"), ("o", "on")])
-def test_client_that_reaches_one_member_drops_only_the_old_key(refresh, member_step, expected_step):
+@pytest.mark.parametrize(("member_step", "code", "expected_step"), [("n", 0, "n"), ("o", 2, "on")])
+def test_client_that_reaches_one_member_drops_only_the_old_key(refresh, member_step, code, expected_step):
     result, step = refresh("on", [member_step, UNAVAILABLE, UNAVAILABLE], has_leader=True)
-    assert (result.code, step) == (0, expected_step)
+    assert (result.code, step) == (code, expected_step)
 
 
 def test_refresh_adds_the_new_key_without_a_member_list(refresh, monkeypatch):
@@ -101,11 +102,11 @@ def test_refresh_never_deletes_a_key_that_a_member_has(refresh, seed):
     visible_steps = [member_steps[0], *(rng.choice([step, step, UNAVAILABLE]) for step in member_steps[1:])]
     result, step = refresh(file_step, visible_steps)
     assert set(file_step) & set("".join(member_steps)) <= set(step)
-    if len({frozenset(each) for each in visible_steps if each}) > 1:
+    has_unconfirmed_key = UNAVAILABLE in visible_steps and not set(file_step) <= set(member_steps[0])
+    if has_unconfirmed_key or len({frozenset(each) for each in visible_steps if each}) > 1:
         assert (result.code, step) == (2, file_step)
     else:
-        assert result.code == 0
-        assert step.startswith(member_steps[0]) if UNAVAILABLE in visible_steps else step == member_steps[0]
+        assert (result.code, step) == (0, member_steps[0])
 
 
 def test_member_behind_a_shared_address_is_checked_by_its_id(refresh, monkeypatch):
