@@ -27,5 +27,7 @@ class AccessPolicy(NamedTuple):
     """Whether a verified certificate that names no user may read the status, the members and the alarms."""
     uses_last_common_name: bool
     """Whether the last of a certificate's common names is the user."""
+    trusts_system_cas: bool
+    """Whether, without `raft_ca_file`, every CA of the operating system may issue the certificate of a peer."""
     trusts_stored_peer_urls: bool
     """Whether the member's stored peer URLs, which `etcdctl member update` changes, overrule its configured address."""

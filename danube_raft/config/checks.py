@@ -194,6 +194,11 @@ def _check_key_settings(config: Config, problems: Problems) -> None:
     with problems.guard():
         for name in ("insecure", "cluster_key_file"):
             _require(not getattr(config, name), f"{name} and {enabling_setting} are mutually exclusive")
+    with problems.guard():
+        _require(
+            not config.raft_cert_file or config.raft_ca_file or config.access_policy.trusts_system_cas,
+            "raft_cert_file needs raft_ca_file: specify the CA that issues the certificates of the nodes",
+        )
     _require(
         config.raft_client_cert_file or not config.raft_client_key_file,
         "raft_client_key_file needs raft_client_cert_file",

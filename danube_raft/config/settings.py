@@ -138,7 +138,8 @@ class Config:
         doc="Private key of the certificate in `raft_cert_file`. If empty, the private key is read from the "
             "certificate file.")
     raft_ca_file: str = setting(SECURITY, "",
-        doc="CA certificates that verify the certificates of other nodes. If empty, the system's CAs are used.")
+        doc="CA certificates that verify the certificates of other nodes. Required with `raft_cert_file`, except "
+            "that `etcd_access_rules` defaults to the system's CAs, as etcd does.")
     raft_client_cert_file: str = setting(SECURITY, "",
         doc="TLS certificate with which this node connects to other nodes. If empty, `raft_cert_file` is used.")
     raft_client_key_file: str = setting(SECURITY, "",
@@ -231,11 +232,11 @@ class Config:
     etcd_plaintext_passwords: bool = setting(ETCD, False,
         doc="Accept passwords and tokens without TLS even if `etcd_listen` is not a loopback address. `insecure` does "
             "not imply this setting.")
-    etcd_token_ttl_ms: int = setting(ETCD, 0, low=0, high=1 << 40,
-        doc="Time after a login at which its token expires, or 0 if tokens do not expire. Use the same value on all "
-            "nodes, and only after all of them run a release that has this setting.")
-    etcd_token_renewal: bool = setting(ETCD, False,
-        doc="Count `etcd_token_ttl_ms` from the last use of a token on this node, as etcd does for simple tokens.")
+    etcd_token_ttl_ms: int = setting(ETCD, 300_000, low=0, high=1 << 40,
+        doc="Lifetime of a login token, or 0 if tokens do not expire. Use the same value on all nodes.")
+    etcd_token_renewal: bool = setting(ETCD, True,
+        doc="Count `etcd_token_ttl_ms` from the last use of a token on this node, as etcd does for simple tokens, "
+            "instead of from the login. The default is false if `etcd_token_ttl_ms` is specified.")
     etcd_progress_ms: int = setting(ETCD, 600_000, low=10,
         doc="Interval between progress notifications on idle etcd watches that request them. Corresponds to etcd's "
             "`--watch-progress-notify-interval`.")
@@ -542,6 +543,7 @@ class Config:
             rejects_certificate_users_in_gateway=is_like_etcd and self.etcd_certificate_users,
             shows_status_to_any_certificate=is_like_etcd,
             uses_last_common_name=is_like_etcd,
+            trusts_system_cas=is_like_etcd,
             trusts_stored_peer_urls=is_like_etcd,
         )
 

@@ -95,5 +95,7 @@ PRIVATE_LEASE_OWNERS: Final = 9
 """The lease of a key with a TTL records the user who set the TTL, and that user may read it (`kv/lease_access.py`)."""
 
 # Release 0.12.0.
+EXPIRING_TOKENS: Final = 10
+"""By default, every member issues tokens that carry an expiry (`node/kv_server/clients/tokens.py`)."""
 PUTS_KEEP_TTL: Final = 10
 """A put may name the private lease of its own key, and then keeps the key's TTL (`kv/lease_access.py`)."""

@@ -41,7 +41,7 @@ FAULTS = {
         ({"health_listen": "10.0.0.1:1", "cluster_key_file": "missing"}, "cannot read key file missing"),
         ({"health_listen": "10.0.0.1:1", "cluster_keyfile": "k"}, "did you mean cluster_key_file?"),
         ({"health_listen": "10.0.0.1:1", "raft_key_file": "k", "raft_ca_file": "c"}, "needs raft_cert_file"),
-        ({"raft_cert_file": "missing", "raft_key_file": "node-key.pem"}, "raft_cert_file = 'missing': no such file"),
+        ({"raft_cert_file": "missing", "raft_ca_file": "ca.pem"}, "raft_cert_file = 'missing': no such file"),
         ({"raft_cert_file": "junk", "raft_ca_file": "ca.pem"}, "raft_cert_file = 'junk' and its key cannot be used"),
     ],
     "etcd certificate": [

@@ -37,7 +37,7 @@ def test_backup_user_saves_snapshots_and_nothing_else(tmp_path):
         admin.create_user("root", "rootpw")
         admin.grant_role("root", "root")
         admin.set_password("backup", "backuppw")
-        call_ok(address, "Auth/AuthEnable", {})
+        call_ok(address, "Auth/AuthEnable", {}, metadata=login(address, "root"))
         token = login(address, "backup")
         with start_call(address, "Maintenance/Snapshot", {}, metadata=token) as open_call:
             (tmp_path / "etcd.db").write_bytes(download(open_call))

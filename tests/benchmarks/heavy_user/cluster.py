@@ -51,7 +51,8 @@ def start_danube(directory: Path, version: Release | Path, *, has_authentication
     store_options = {}
     if has_authentication:
         keys = ClusterKeys(directory / "cluster.key")
-        settings["cluster_key_file"] = keys.path
+        # As in etcd, the users are created through the etcd port, and their tokens last for the whole run.
+        settings = {"cluster_key_file": keys.path, "etcd_access_rules": True, "etcd_token_ttl_ms": "1d"}
         admin = Credentials("", (keys.admin,), public_key(derive_secret(keys.cluster.secret, CLIENT_PORT_LABEL)))
         store_options["key_file"] = str(keys.write_admin(directory / "admin.key"))
 

@@ -27,12 +27,12 @@ KEY = {"key": "YQ=="}
 
 
 class PublicPort:
-    """A node whose etcd port listens on all addresses. The test connects over loopback."""
+    """A node whose etcd port listens on all addresses by default. The test connects over loopback."""
 
-    def __init__(self, directory, **extra_settings):
+    def __init__(self, directory, host="0.0.0.0", **extra_settings):
         (self.tcp_port,) = free_ports(1)
         self.directory, self.has_tls = directory, "etcd_cert_file" in extra_settings
-        addresses = {"etcd_listen": f"0.0.0.0:{self.tcp_port}", "etcd_advertise": f"localhost:{self.tcp_port}"}
+        addresses = {"etcd_listen": f"{host}:{self.tcp_port}", "etcd_advertise": f"localhost:{self.tcp_port}"}
         self.node = RealNode(directory / "data", **addresses, **extra_settings)
 
     def post_json(self, path, token=None, certificate=None, **fields):
@@ -94,12 +94,15 @@ def test_password_login_needs_no_client_certificate_once_auth_is_enabled(tmp_pat
 
 
 @pytest.mark.process
+@pytest.mark.parametrize("host", ["0.0.0.0", "127.0.0.1"])
 @pytest.mark.parametrize("has_tls", [True, False])
-def test_public_etcd_port_with_cluster_key_rejects_anonymous_requests(tmp_path, tls, has_tls):
-    transport = tls | {"etcd_client_ca_file": ""} if has_tls else {"etcd_plaintext_passwords": True}
-    with port_with_cluster_key(tmp_path, **transport) as port:
-        for path, fields in (("kv/put", KEY), ("auth/user/add", ROOT), ("cluster/member/list", {})):
+def test_etcd_port_with_cluster_key_rejects_anonymous_requests(tmp_path, tls, host, has_tls):
+    transport = tls | {"etcd_client_ca_file": ""} if has_tls else {"etcd_plaintext_passwords": host == "0.0.0.0"}
+    with port_with_cluster_key(tmp_path, host=host, **transport) as port:
+        for path, fields in (("kv/put", KEY), ("kv/range", KEY), ("auth/user/add", ROOT)):
             assert port.post_json(path, **fields)["message"] == NO_USER
+        for path in ("auth/user/list", "cluster/member/list"):
+            assert port.post_json(path)["message"] == NO_USER
         assert port.post_json("auth/authenticate", **ROOT)["message"] == LOGIN_FAILED
         with port.node.store(key_file=tmp_path / "admin.key") as store:
             store.create_user(**ROOT)

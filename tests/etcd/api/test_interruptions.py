@@ -28,7 +28,7 @@ def node_and_address(tmp_path_factory, request):
     """A node, and the address of its etcd port."""
     tmp_path = tmp_path_factory.mktemp("node")
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    keys = {"cluster_key_file": tmp_path / "cluster.key"} if request.param else {}
+    keys = {"cluster_key_file": tmp_path / "cluster.key", "etcd_access_rules": True} if request.param else {}
     node = RealNode(tmp_path / "data", etcd_listen=address, **keys)
     if keys:
         node.run("key", "new", cwd=tmp_path, check=True)

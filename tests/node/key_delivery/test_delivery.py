@@ -426,6 +426,7 @@ def test_log_limits_repeated_and_varying_failures(caplog):
     [
         ({"insecure": True}, "insecure and raft_cert_file are mutually exclusive"),
         ({"raft_cert_file": "", "raft_auto_tls": True}, "raft_key_file needs raft_cert_file"),
+        ({"raft_ca_file": ""}, "raft_cert_file needs raft_ca_file"),
         ({"raft_ca_file": "/missing"}, "raft_ca_file = '/missing': no such file"),
         ({"raft_ca_file": __file__}, "raft_ca_file = .* cannot be used"),
         ({"raft_key_file": ""}, "set raft_key_file"),

@@ -2,6 +2,7 @@
 
 import pytest
 
+from danube_raft.config import load
 from danube_raft.errors import PermissionDenied, Unauthenticated
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.users import LOGIN_CREDENTIAL_PREFIX, key_of_user, password_credential_id
@@ -10,6 +11,7 @@ from danube_raft.node.kv_server.clients.access import NO_CREDENTIALS_PLACEHOLDER
 from danube_raft.node.kv_server.clients.tokens import Tokens
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.credentials import ClusterKey
+from danube_raft.wire.features import EXPIRING_TOKENS
 from tests.support.stepped.authenticated_kv import ADMIN, KEYS, AuthenticatedKv
 from tests.support.stepped.stepped_kv import ENVELOPE
 
@@ -81,6 +83,34 @@ def test_token_expires_on_every_node_even_if_cached(node):
     for elapsed_ns, expected in ((0, login), (999_999_999, login), (1_000_000_000, LOGIN_CREDENTIAL_PREFIX)):
         now_ns[0] = 7 + elapsed_ns
         assert issuer.verify(token, users) == node_without_ttl.verify(token, users) == expected
+
+
+@pytest.mark.parametrize(("idle_s", "is_valid"), [(299, True), (301, False)])
+def test_token_expires_by_default_after_five_minutes_without_use(node, idle_s, is_valid):
+    now_ns, config = [0], load()
+    tokens = Tokens(1, KEYS, config.etcd_token_ttl_ms, lambda: now_ns[0], config.etcd_token_renewal)
+    token = tokens.issue("root", root_account(node))
+    for elapsed_s in (200, 200, idle_s):
+        now_ns[0] += elapsed_s * 10**9
+        login = tokens.verify(token, node.machine.users)
+    assert (login != LOGIN_CREDENTIAL_PREFIX) == is_valid
+
+
+def test_specified_lifetime_counts_from_the_login_unless_renewal_is_set():
+    assert not load(flags={"etcd_token_ttl_ms": "1h"}).etcd_token_renewal
+    assert load(flags={"etcd_token_ttl_ms": "1h", "etcd_token_renewal": True}).etcd_token_renewal
+
+
+def test_token_of_an_older_member_is_valid_until_the_upgrade_ends(tmp_path):
+    node = AuthenticatedKv(tmp_path)
+    node.machine.set_feature_level(EXPIRING_TOKENS - 1)
+    node.write("user_create", "root", HASH, b"s" * 32)
+    credentials = Credentials(
+        False, Tokens(node.kv.replica.identity.cluster_id, KEYS).issue("root", root_account(node))
+    )
+    assert resolve_sender(node, credentials) == password_credential_id("root", root_account(node))
+    node.machine.set_feature_level(EXPIRING_TOKENS)
+    assert resolve_sender(node, credentials) == LOGIN_CREDENTIAL_PREFIX
 
 
 def test_use_renews_a_token_only_on_that_node(node):

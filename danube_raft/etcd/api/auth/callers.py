@@ -4,8 +4,7 @@ While authentication is disabled, the following callers are *open*, which means 
 
     without a cluster key, or    all
     if the access policy says so
-    with a cluster key           all callers of a loopback address or Unix socket if there is no client CA; with
-                                 `etcd_certificates_admin`, also callers that present a certificate
+    with a cluster key           with `etcd_certificates_admin`, callers that present a certificate
 
 A listener that other hosts reach without TLS ignores tokens, unless the policy (`config/access_policy.py`) accepts
 plaintext passwords.
@@ -76,10 +75,7 @@ class Callers:
 
     def _new_client(self, caller: Caller, token: bytes) -> Client:
         config = self._config
-        if caller.user is None:
-            has_open_access = self._is_open_to_all or (caller.is_local and not config.etcd_client_ca_file)
-        else:
-            has_open_access = self._is_open_to_all or config.etcd_certificates_admin
+        has_open_access = self._is_open_to_all or (caller.user is not None and config.etcd_certificates_admin)
 
         accepts_passwords = caller.is_local or caller.uses_tls or self.policy.accepts_plaintext_passwords
         is_token_ignored = bool(token) and not accepts_passwords

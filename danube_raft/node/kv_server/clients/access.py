@@ -76,7 +76,10 @@ _UNAUTHENTICATED_MESSAGES = {
         "unknown access key: it was removed or belongs to another cluster, or the name in the certificate matches no "
         "user"
     ),
-    NO_CREDENTIALS: "the client presented neither a token nor a certificate",
+    NO_CREDENTIALS: (
+        "the client presented neither a token nor a certificate: let it log in, as a user from `danube-raft user add "
+        "NAME --password`"
+    ),
     INVALID_TOKEN: "invalid token: it has expired, the user was removed or the password has changed",
 }
 
@@ -119,7 +122,7 @@ class Access(Service):
         if token and (is_auth_enabled or not certificate_name):
             if watch_kind:
                 return self.tokens.verify_ignoring_expiry(token, users)
-            return self.tokens.verify(token, users)
+            return self.tokens.verify(token, users, self._replica.machine.feature_level)
         if certificate_name:
             return key_of_user(certificate_name.decode(errors="replace"))
         return NO_CREDENTIALS_PLACEHOLDER_KEY
@@ -157,7 +160,8 @@ class Access(Service):
             packed_caller, _ = unpack_caller(request.envelope)
             credentials = Credentials.unpack(packed_caller)
             if credentials.watch_kind == NEW_WATCH:
-                self.authenticate(self.tokens.verify(credentials.token, self._replica.machine.users))
+                machine = self._replica.machine
+                self.authenticate(self.tokens.verify(credentials.token, machine.users, machine.feature_level))
 
     def identify_sender(self, envelope: Envelope, key: str, peer_host: str, peer_port: int = 0) -> Sender:
         """Name the sender of a message, even if it failed to authenticate. `key` is the result of `resolve_sender`."""
