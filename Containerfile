@@ -46,4 +46,4 @@ sys.exit(node.getresponse().status != 200)"]
 
 # No init process is needed: as PID 1, the node handles signals and reaps orphans.
 ENTRYPOINT ["danube-raft"]
-CMD ["node", "start", "--config", "/etc/danube-raft.yaml"]
+CMD ["node", "start"]

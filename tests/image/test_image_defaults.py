@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from danube_raft.config import load
 from danube_raft.errors import ConfigInvalid
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire.credentials import ClusterKey, encode_key_file
@@ -15,7 +16,7 @@ from danube_raft_cli.container_image import load_in_image
 from tests.support.suite.seeds import sample
 
 STOCK = "image.yaml"
-"""The image's configuration file, which its default command names."""
+"""The image's configuration file."""
 OLD_DIR = "./danube-data"
 LOOPBACK = ("127.0.0.1:7650", "127.0.0.1:7750", "127.0.0.1:7850")
 PUBLISHED = ("127.0.0.1:7650", "0.0.0.0:7750", "0.0.0.0:7850")
@@ -66,7 +67,9 @@ def create_store(directory):
         ({"insecure": True}, PUBLISHED, "127.0.0.1:7750"),
         ({"cluster_key_file": "cluster.key"}, PUBLISHED, "127.0.0.1:7750"),
         ({"cluster_key_file": "cluster.key", **PEERS}, WILDCARDS, "a:7750"),
-        ({"insecure": True, **PEERS, "client_advertise": "x:1"}, WILDCARDS, "x:1"),
+        ({"cluster_key_file": "cluster.key", **PEERS, "client_advertise": "x:1"}, WILDCARDS, "x:1"),
+        ({"insecure": True, **PEERS, "raft_listen": WILDCARDS[0]}, WILDCARDS, "a:7750"),
+        ({"client_advertise": "x:1"}, LOOPBACK, "x:1"),
         ({"insecure": True, "client_listen": "[::]:9"}, (LOOPBACK[0], "[::]:9", WILDCARDS[2]), "127.0.0.1:9"),
         ({"insecure": True, "client_listen": "local", "health_listen": ""}, (LOOPBACK[0], "local", ""), ""),
     ],
@@ -108,42 +111,47 @@ def load_from(source, file, settings):
 @pytest.mark.parametrize("file", [STOCK, None, "own.yaml"])
 @pytest.mark.parametrize("source", ["flags", "variables", "file"])
 @pytest.mark.parametrize("access", [{"insecure": True}, {"cluster_key_file": "cluster.key"}])
-def test_no_port_opens_wider_than_a_specified_address(monkeypatch, file, source, access):
-    monkeypatch.setattr(container_image, "_is_other_host", lambda host: host != OWN_HOST)
+def test_no_port_opens_wider_than_a_specified_address(file, source, access):
     for settings in sample(list(generate_address_settings()), 59):
-        config = load_from(source, file, settings | access)
         named = {name: value for name, value in settings.items() if name.endswith("_listen")}
-        has_both_addresses = {"raft", "client"} <= {name.partition("_")[0] for name in settings}
-        is_open_in_every_release = file == STOCK and source != "file" and has_both_addresses
-        may_open = is_open_in_every_release or all(map(is_wildcard, filter(None, named.values())))
+        advertised = [
+            f"{port}_listen"
+            for port in NATIVE_PORTS
+            if f"{port}_advertise" in settings and f"{port}_listen" not in named
+        ]
+        may_open = all(map(is_wildcard, filter(None, named.values())))
+        if advertised and (not may_open or "insecure" in access):
+            with pytest.raises(ConfigInvalid, match=f"^set {' and '.join(advertised)}: "):
+                load_from(source, file, settings | access)
+            continue
+
+        config = load_from(source, file, settings | access)
         expected = dict.fromkeys(("etcd_listen", "etcd_http_listen", "etcd_metrics_listen"), "")
         for port, loopback, wildcard in zip(NATIVE_PORTS, LOOPBACK, WILDCARDS, strict=True):
-            advertised = settings.get(f"{port}_advertise", "")
-            if may_open:
-                expected[f"{port}_listen"] = wildcard if advertised or port != "raft" else loopback
-            else:
-                expected[f"{port}_listen"] = advertised if OWN_HOST in advertised else loopback
+            is_needed = port != "raft" or "raft_advertise" in settings
+            expected[f"{port}_listen"] = wildcard if may_open and is_needed else loopback
         assert {name: getattr(config, name) for name in expected} == expected | named, settings
 
 
 @pytest.mark.parametrize("file", [STOCK, None])
-def test_specific_raft_address_keeps_other_ports_on_loopback(capsys, file):
-    config = load_in_image(file, {"raft_listen": f"{OWN_HOST}:7650", "insecure": True})
-    assert listeners(config)[1:] == LOOPBACK[1:]
-    assert "client_listen defaults to 127.0.0.1:7750, because raft_listen" in capsys.readouterr().err
+@pytest.mark.parametrize("client", [{}, {"client_listen": f"{OWN_HOST}:7750"}])
+def test_node_with_a_specific_address_listens_as_on_a_host(file, client):
+    flags = {"raft_listen": f"{OWN_HOST}:7650", "insecure": True, **client}
+    assert listeners(load_in_image(file, flags)) == listeners(load(flags=flags))
 
 
 @pytest.mark.parametrize(
     ("flags", "remedy"),
     [
-        (PEERS, "set cluster_key_file"),
-        ({"client_advertise": "a:7750"}, "set cluster_key_file"),
+        ({"insecure": True, **PEERS}, "set raft_listen: "),
+        ({"insecure": True, "client_advertise": f"{OWN_HOST}:7750"}, "set client_listen: "),
+        ({"insecure": True, "raft_listen": f"{OWN_HOST}:7650", "client_advertise": "a:1"}, "set client_listen: "),
         ({"insecure": True, "seed_nodes": PEERS["seed_nodes"]}, "set raft_advertise"),
     ],
 )
 def test_unreachable_node_is_rejected_with_the_missing_setting(flags, remedy):
     with pytest.raises(ConfigInvalid, match=remedy):
-        load_in_image(STOCK, flags)
+        load_in_image(None, flags)
 
 
 @pytest.mark.parametrize("file", [STOCK, None])
@@ -153,45 +161,45 @@ def test_mounted_file_overrides_defaults_and_flags_override_it(file):
     assert (config.data_dir, listeners(config)) == ("mine", (LOOPBACK[0], "127.0.0.1:1", "127.0.0.1:3"))
 
 
-@pytest.mark.parametrize(
-    ("stores", "with_default_command", "with_own_settings"),
-    [
-        ([OLD_DIR], OLD_DIR, OLD_DIR),
-        (["volume"], "volume", "volume"),
-        ([OLD_DIR, "volume"], "volume", OLD_DIR),
-        ([], "volume", OLD_DIR),
-    ],
-)
-def test_container_keeps_the_directory_that_release_0_5_used(stores, with_default_command, with_own_settings):
+@pytest.mark.parametrize("file", [STOCK, None, "own.yaml"])
+@pytest.mark.parametrize(("stores", "expected"), [([OLD_DIR], OLD_DIR), (["volume"], "volume"), ([], OLD_DIR)])
+def test_container_keeps_the_directory_that_release_0_5_used(file, stores, expected):
     Path(OLD_DIR).mkdir()
     for store in stores:
         create_store(store)
-    directories = [load_in_image(file, {}).data_dir for file in (STOCK, None, "own.yaml")]
-    assert directories == [with_default_command, with_own_settings, with_own_settings]
+    assert load_in_image(file, {}).data_dir == expected
+
+
+def test_choice_between_two_stores_is_left_to_the_user():
+    create_store(OLD_DIR)
+    create_store("volume")
+    with pytest.raises(ConfigInvalid, match="choose with --data-dir"):
+        load_in_image(None, {})
+    assert load_in_image(None, {"data_dir": "volume"}).data_dir == "volume"
 
 
 def test_working_directory_on_a_volume_keeps_the_data(tmp_path, monkeypatch):
     monkeypatch.setattr(os.path, "ismount", tmp_path.samefile)
-    assert [load_in_image(file, {}).data_dir for file in (None, STOCK)] == [OLD_DIR, "volume"]
+    assert load_in_image(None, {}).data_dir == OLD_DIR
 
 
 def test_file_that_release_0_5_ignored_does_not_move_the_store():
     create_store(OLD_DIR)
     Path(STOCK).write_text("data_dir: volume\n")
-    assert [load_in_image(file, {}).data_dir for file in (None, STOCK)] == [OLD_DIR, "volume"]
+    with pytest.raises(ConfigInvalid, match="choose with --data-dir"):
+        load_in_image(None, {})
+    assert load_in_image(STOCK, {}).data_dir == "volume"
 
 
-@pytest.mark.parametrize("source", ["flag", "variable", "mount"])
-@pytest.mark.parametrize("text", ["cluster_key_file: cluster.key\ndata_dir: other\n", "not: [yaml\n"])
-def test_command_with_own_data_dir_ignores_the_file_as_release_0_5_did(monkeypatch, capsys, source, text):
-    Path(STOCK).write_text(text)
+@pytest.mark.parametrize("source", ["flag", "variable", "store"])
+def test_command_with_own_data_dir_reads_the_mounted_file(monkeypatch, source):
+    Path(STOCK).write_text("cluster_key_file: cluster.key\n")
     if source == "variable":
         monkeypatch.setenv("DANUBE_RAFT_DATA_DIR", OLD_DIR)
-    if source == "mount":
-        Path(OLD_DIR).mkdir()
-    config = load_in_image(None, {"insecure": True} | ({"data_dir": OLD_DIR} if source == "flag" else {}))
-    assert (Path(config.data_dir).name, config.cluster_key_file) == ("danube-data", "")
-    assert (f"--config {STOCK}" in capsys.readouterr().err) == ("data_dir" in text)
+    if source == "store":
+        create_store(OLD_DIR)
+    config = load_in_image(None, {"data_dir": OLD_DIR} if source == "flag" else {})
+    assert (Path(config.data_dir).name, config.cluster_key_file) == ("danube-data", "cluster.key")
 
 
 def test_store_with_authentication_stays_on_loopback_without_key():
@@ -207,9 +215,3 @@ def test_other_loopback_port_needs_no_key():
         "127.0.0.1:1",
         LOOPBACK[2],
     )
-
-
-def test_config_variable_that_the_command_overrides_is_reported(monkeypatch, capsys):
-    monkeypatch.setenv("DANUBE_RAFT_CONFIG", "own.yaml")
-    load_in_image(STOCK, {})
-    assert "own.yaml is not read" in capsys.readouterr().err

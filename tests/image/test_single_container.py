@@ -46,6 +46,7 @@ def main(directory):
 
     # The container's name resolves to its address on the bridge. The advertised address is not the container's.
     flags = ["--raft-listen=restricted:7650", "--insecure", f"--client-advertise={SUBNET}.254:7750"]
+    flags.append("--client-listen=127.0.0.1:7750")
     restricted = host.start("restricted", service | {"command": ["node", "start", *flags]})
     restricted.await_ready()
     assert list_open_ports(restricted) == [7650]
