@@ -47,6 +47,7 @@ from .diagnostics import doctor, top
 from .exit_codes import FAILED, INTERRUPTED, SUCCESS, USAGE, exit_code
 from .help_format import apply_help_format
 from .migrate.command import import_
+from .option_values import check_option_values
 from .options import (
     DataDirOption,
     EndpointsOption,
@@ -55,7 +56,6 @@ from .options import (
     OutputOption,
     TimeoutOption,
     require_subcommand,
-    select_last_value,
 )
 from .output import configure_stdout_encoding, escape_controls
 from .restore.command import restore
@@ -104,8 +104,8 @@ def _print_version(is_requested: bool) -> None:
 
 
 def _read_env_variable(name: str) -> str | None:
-    """Return an environment variable without the quotes that `docker --env-file` keeps, or None if it is empty."""
-    return os.environ.get(name, "").strip(" '\"") or None
+    """Return an environment variable without the quotes that `docker --env-file` keeps, or None if it is unset."""
+    return os.environ[name].strip(" '\"") if name in os.environ else None
 
 
 @app.callback(invoke_without_command=True)
@@ -141,10 +141,10 @@ def root(
     del version  # its callback has printed it
     ctx.obj = GlobalOptions(
         _read_env_variable("DANUBE_RAFT_ENDPOINTS"),
-        output or _read_env_variable("DANUBE_RAFT_OUTPUT"),
-        timeout or _read_env_variable("DANUBE_RAFT_TIMEOUT"),
+        output or _read_env_variable("DANUBE_RAFT_OUTPUT") or None,
+        timeout or _read_env_variable("DANUBE_RAFT_TIMEOUT") or None,
         key_file,
-    ).override({"endpoints": select_last_value("--endpoints", endpoints) or None, "data_dir": data_dir})
+    ).override({"endpoints": endpoints, "data_dir": data_dir})
     if data_dir is not None and ctx.invoked_subcommand == "cluster":
         raise typer.BadParameter("`cluster` does not use --data-dir")
     require_subcommand(ctx)
@@ -189,7 +189,7 @@ def _run(arguments: list[str]) -> int:
         print_error("standard output is closed")
         return FAILED
 
-    command = apply_help_format(get_command(app))
+    command = check_option_values(apply_help_format(get_command(app)))
     if COMPLETION_VARIABLE in os.environ:
         command.main(arguments, NAME)  # prints the completions and exits
 

@@ -22,7 +22,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from inspect import Parameter, signature
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
@@ -35,16 +35,12 @@ if TYPE_CHECKING:
     from danube_raft.client.aio.store import AsyncMetadataStore
     from danube_raft.client.sync.store import MetadataStore
 
-T = TypeVar("T")
-
 CLIENT_PORT = 7750
 """The default client port of a node, which the first node of `cluster start` also uses."""
 DEFAULT_ENDPOINTS = f"127.0.0.1:{CLIENT_PORT}"
 DEFAULT_TIMEOUT = "5s"
 MAX_DNS_WAIT_S = 15
 """The default timeout starts after DNS has responded, because each dead name server delays a lookup by about 5 s."""
-MIN_TYPO_SIMILARITY = 0.8
-"""Minimum similarity (0 to 1) to a known name at which an unrecognized environment variable counts as a typo."""
 
 
 def option_without_env(metavar: str | None, help_text: str, *flags: str, **kwargs: Any) -> Any:
@@ -73,7 +69,7 @@ def timeout_option(default: str) -> Any:
 
 
 EndpointsOption = Annotated[
-    list[str] | None,
+    str | None,
     option_without_env("HOST:PORT,...", f"Client addresses of the nodes. [default: {DEFAULT_ENDPOINTS}]"),
 ]
 DataDirOption = Annotated[
@@ -93,21 +89,6 @@ KeyFileOption = Annotated[
 ]
 OutputOption = Annotated[str | None, option_without_env("simple|table|json", "Output format.", "--output", "-o")]
 TimeoutOption = Annotated[str | None, timeout_option(DEFAULT_TIMEOUT)]
-
-
-def select_last_value(
-    flag: str, values: Sequence[T] | None, advice: str = "Separate addresses with commas"
-) -> T | None:
-    """Return the last value of an option, or None if it is absent. Warns if that overrides a different value.
-
-    The values are not merged, because a wrapper script may pass a default that its caller overrides. A merged list
-    could write to the wrong cluster, open a port, or let the wrong key decrypt a backup.
-    """
-    if not values:
-        return None
-    if len(set(values)) > 1:
-        warn(f"{flag} was given more than once; only the last value is used. {advice}")
-    return values[-1]
 
 
 def parse_text_argument(argument: str) -> str:
@@ -231,11 +212,9 @@ SETTING_FLAGS = {
 """The node settings that have a dedicated flag, each with its metavar (None for a boolean flag) and its help.
 
 The help repeats the defaults of `Config`, which is too slow to import for `--help`. A test compares them."""
-OVERRIDABLE_LISTS = ("raft_listen", "etcd_listen", "etcd_advertise")
-"""Settings that take a list, but whose last flag wins, as in etcd."""
 
 ConfigOption = Annotated[
-    list[str] | None, option_without_env("FILE", "YAML configuration file of the node, or of a Danube broker.")
+    str | None, option_without_env("FILE", "YAML configuration file of the node, or of a Danube broker.")
 ]
 SetOption = Annotated[
     list[str] | None,
@@ -356,13 +335,12 @@ def with_settings(
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(command)
         def run(ctx: typer.Context, **options: Any) -> None:
-            if "endpoints" in option_names:
-                options["endpoints"] = select_last_value("--endpoints", options["endpoints"])
             root_context = ctx.find_root()
             root_context.obj = root_context.obj.override({name: options.pop(name) for name in option_names})
             if ctx.invoked_subcommand is None:
                 if "data_dir" not in option_names:
                     _reject_global_data_dir(ctx)
+                _check_variables(root_context.obj, is_client="endpoints" in option_names)
                 settings = _resolve_settings(root_context.obj, timeout)
                 if "endpoints" in option_names and not root_context.obj.timeout:
                     _wait_for_endpoint_names(settings.endpoints)
@@ -406,7 +384,7 @@ def _setting_annotation(name: str) -> Any:
     annotation: Any
     if metavar is None:
         annotation = bool
-    elif "," in metavar or name in OVERRIDABLE_LISTS:
+    elif "," in metavar:
         annotation = list[str]
     else:
         annotation = str
@@ -456,7 +434,6 @@ def _resolve_settings(options: GlobalOptions, default_timeout: str) -> Settings:
     if timeout_ms > MAX_TIMEOUT_MS:
         raise typer.BadParameter(f"--timeout {timeout!r} is longer than {MAX_TIMEOUT_MS} ms")
 
-    _warn_about_misspelled_variables()
     endpoints = options.endpoints or DEFAULT_ENDPOINTS
     if options.data_dir is not None:
         from .local_node import find_local_endpoint
@@ -466,18 +443,35 @@ def _resolve_settings(options: GlobalOptions, default_timeout: str) -> Settings:
     return Settings(endpoints, output_format, timeout_ms, options.key_file, is_timeout_specified=bool(options.timeout))
 
 
-def _warn_about_misspelled_variables() -> None:
-    """Warn of likely typos: with a misspelled `DANUBE_RAFT_ENDPOINTS`, a command would use a node on this host.
+def _check_variables(options: GlobalOptions, *, is_client: bool) -> None:
+    """Reject an empty or misspelled variable if the command would use the local node or another access key instead.
 
-    Dissimilar names are not reported, because other software may define variables with the same prefix.
+    Other misspellings cause a warning, because a script may pass such a variable as an option.
     """
-    known_names = {f"DANUBE_RAFT_{name}" for name in ("ENDPOINTS", "KEY", "KEY_FILE", "OUTPUT", "PROGRESS", "TIMEOUT")}
-    names = [name for name in os.environ if name.startswith("DANUBE_RAFT_") and name not in known_names]
-    if names:
-        from danube_raft.config import unknown_variable_warnings
+    defaulted_names = set()
+    if is_client and not options.endpoints and options.data_dir is None:
+        if options.endpoints is not None:
+            raise typer.BadParameter(
+                f"environment variable DANUBE_RAFT_ENDPOINTS is empty: specify HOST:PORT,..., or unset it to use "
+                f"{DEFAULT_ENDPOINTS}"
+            )
+        defaulted_names.add("endpoints")
+    has_key_variable = os.environ.get("DANUBE_RAFT_KEY") or "DANUBE_RAFT_KEY_FILE" in os.environ
+    if is_client and options.key_file is None and options.data_dir is None and not has_key_variable:
+        defaulted_names |= {"key", "key_file"}
 
-        for text in unknown_variable_warnings({name: os.environ[name] for name in names}, MIN_TYPO_SIMILARITY):
-            warn(text)
+    # Usually, there is no need for the slow import.
+    known_names = {f"DANUBE_RAFT_{name}" for name in ("ENDPOINTS", "KEY", "KEY_FILE", "OUTPUT", "PROGRESS", "TIMEOUT")}
+    if any(name.upper().startswith("DANUBE_RAFT_") for name in os.environ.keys() - known_names):
+        from danube_raft.config.variables import describe_misspelling, find_unknown_variables
+
+        for variable, intended_name in find_unknown_variables(os.environ).items():
+            if intended_name is None:
+                continue
+            if intended_name in defaulted_names:
+                raise typer.BadParameter(describe_misspelling(variable, intended_name))
+            if is_client:
+                warn(describe_misspelling(variable, intended_name))
 
 
 def parse_duration_ms(option_name: str, text: str, *, allows_zero: bool = False) -> int:

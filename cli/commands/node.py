@@ -29,7 +29,6 @@ from danube_raft.errors import (
 
 from ..exit_codes import FAILED, NO_CONNECTION, SUCCESS
 from ..options import (
-    OVERRIDABLE_LISTS,
     SETTING_FLAGS,
     ConfigOption,
     SetOption,
@@ -38,7 +37,6 @@ from ..options import (
     option_without_env,
     parse_assignments,
     parse_duration_ms,
-    select_last_value,
     setting_option,
     with_node_settings,
     with_settings,
@@ -251,22 +249,18 @@ def recover(
 def _load_node_config(options: Mapping[str, Any]) -> Config:
     """Load the settings that a node would start with, given these command-line options."""
     from danube_raft.config import load
+    from danube_raft.config.variables import read_config_variable
 
     from ..container_image import IMAGE_FILE, load_in_image
 
     flags = {name: value for name, value in options.items() if value not in (None, False, [])}
     if "seed_nodes" in flags:
         flags["seed_nodes"] = ",".join(flags["seed_nodes"])
-    for name in sorted(flags.keys() & OVERRIDABLE_LISTS):
-        flags[name] = select_last_value(f"--{name.replace('_', '-')}", flags[name])
 
-    # As in release 0.1.0, the last file wins, because a container image may pass its own file before the user's.
-    config_files = flags.pop("config", None) or [os.environ.get("DANUBE_RAFT_CONFIG") or None]
-    if len(config_files) > 1:
-        warn(f"--config was given more than once; only the last file is read: {config_files[-1]}")
+    config_file = flags.pop("config", None) or read_config_variable()
     assignments = flags.pop("set", None)
     load_config = load_in_image if IMAGE_FILE.exists() else load
-    return load_config(config_files[-1], flags | parse_assignments(assignments, flags))
+    return load_config(config_file, flags | parse_assignments(assignments, flags))
 
 
 def _warn_about_unknown_variables() -> None:

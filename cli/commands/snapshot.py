@@ -26,7 +26,6 @@ from ..options import (
     duration_option,
     option_without_env,
     parse_duration_ms,
-    select_last_value,
     with_settings,
 )
 from ..output import Format, column_headers, show, show_fields, warn
@@ -59,7 +58,7 @@ def save(
         list[str] | None, option_without_env("KEY", "Encrypt to this age public key. Repeatable.", "--recipient")
     ] = None,
     recipients_file: Annotated[
-        list[Path] | None,
+        Path | None,
         option_without_env("FILE", "Encrypt to the age public keys in this file.", "--recipients-file"),
     ] = None,
 ) -> None:
@@ -86,8 +85,8 @@ def save(
 
     wait_ms = parse_duration_ms("--wait", wait)
     recipients = [parse_recipient(text, "--recipient") for text in recipient or ()]
-    if recipients_path := select_last_value("--recipients-file", recipients_file, "Put all keys in one file"):
-        recipients += read_recipients(recipients_path)
+    if recipients_file is not None:
+        recipients += read_recipients(recipients_file)
 
     stdout_redirect = contextlib.redirect_stdout(sys.stderr) if is_stdout(Path(file)) else contextlib.nullcontext()
     is_stale = consistency is CopyConsistency.STALE

@@ -19,6 +19,7 @@ from danube_raft.config.file import FileSettings, read_config_file
 from danube_raft.config.problems import Problems, collect_problems
 from danube_raft.config.sources import parse_path
 from danube_raft.config.values import parse_setting
+from danube_raft.config.variables import read_config_variable
 from danube_raft.errors import ConfigInvalid, Fatal
 from danube_raft.launch.stored_addresses import StoredAddresses, read_stored_addresses
 from danube_raft.node.rejoin import format_recover_command
@@ -73,7 +74,7 @@ def build_config(options: EtcdOptions, guard: Guard | None = None) -> Config:
 def draft_config(options: EtcdOptions, problems: Problems) -> Config:
     """Return the settings, and add their errors to `problems`. Raises Undecidable if an essential flag is doubtful."""
     data_dir = options["data-dir"] or f"{member_name(options)}.etcd"
-    own_file = os.environ.get(f"{ENV_PREFIX}CONFIG") or None
+    own_file = read_config_variable()
     file_settings = read_config_file(parse_path("configuration file", own_file)) if own_file else FileSettings({}, {})
 
     is_new_member = False

@@ -15,7 +15,6 @@ from ..options import (
     option_without_env,
     parse_duration_ms,
     read_stdin,
-    select_last_value,
     with_settings,
 )
 from ..output import Format, column_headers, escape_controls, fail, format_key, show, warn, warn_if_incomplete
@@ -40,7 +39,7 @@ def import_(
         ),
     ] = None,
     from_etcd: Annotated[
-        list[str] | None,
+        str | None,
         option_without_env(
             "HOST:PORT,...",
             "Import from this running etcd instead of a file, including its leases, users and roles.",
@@ -77,13 +76,12 @@ def import_(
 
     from . import dump_format, dump_import
 
-    etcd_addresses = select_last_value("--from-etcd", from_etcd)
-    if etcd_addresses is not None:
+    if from_etcd is not None:
         if file is not None or lease_ttl is not None:
             raise typer.BadParameter(
                 "--from-etcd takes no file and no --lease-ttl, because it copies keys and leases from etcd"
             )
-        _import_from_etcd(settings, etcd_addresses, follow, skip_unsupported)
+        _import_from_etcd(settings, from_etcd, follow, skip_unsupported)
     if file is None or follow:
         raise typer.BadParameter(
             "--follow requires --from-etcd" if follow else "specify a file or --from-etcd HOST:PORT"

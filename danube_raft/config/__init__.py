@@ -8,7 +8,7 @@ broker_dir.py    rejects the directory of a Danube broker
 values.py        parses a single value: `10s`, `64MiB`, `~/data`
 volume.py        scales defaults to a small volume
 thresholds.py    the thresholds of the fault detectors
-variables.py     detects unrecognized environment variables
+variables.py     detects misspelled environment variables
 checks.py        validates constraints that span several settings
 problems.py      collects all errors, without those that follow from another
 native_ports.py  validates the addresses of the Raft port and the client port

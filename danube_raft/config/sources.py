@@ -28,6 +28,13 @@ from danube_raft.config.settings import Config, setting_descriptions
 from danube_raft.config.volume import measure_volume_bytes, scale_defaults
 from danube_raft.errors import ConfigInvalid
 
+_CONSEQUENCE_OF_EMPTY_SETTING = {
+    "seed_nodes": "would bootstrap a single-node cluster",
+    "cluster_key_file": "would disable authentication",
+    "backup_recipients_file": "would leave the backups unencrypted",
+}
+"""The settings whose variables must not be empty, because an unset variable in a template is the likely cause."""
+
 
 def load(
     file: str | Path | None = None,
@@ -56,6 +63,7 @@ def load(
                 file_settings = FileSettings({}, {}) if path is None else read_config_file(path)
 
         overrides, source_by_setting = _read_overrides(flags or {})
+        _check_variables(overrides, source_by_setting, found)
         if file_settings is None:
             # The file could not be read, and may specify any setting.
             found.doubtful_settings |= setting_descriptions().keys() - overrides.keys()
@@ -86,7 +94,7 @@ def load(
         config = replace(config, seed_nodes=resolve_wildcard_seeds(config))
         _validate_and_name_sources(config, source_by_setting, found)
         if len(found.messages) > earlier_error_count:
-            # A misspelled environment variable may be the cause.
+            # An unknown environment variable may be the cause.
             found.hints = variables.unknown_variable_warnings(os.environ)
     return config
 
@@ -105,6 +113,16 @@ def _read_overrides(flags: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str,
             raw_values[name] = value
             source_by_setting.pop(name, None)
     return raw_values, source_by_setting
+
+
+def _check_variables(overrides: Mapping[str, Any], origins: Mapping[str, str], problems: Problems) -> None:
+    """Reject the variables with which a node would silently run without a setting that was meant for it."""
+    for variable, name in variables.find_unknown_variables(os.environ).items():
+        if name is not None and name in setting_descriptions():
+            problems.add(variables.describe_misspelling(variable, name), name)
+    for name, consequence in _CONSEQUENCE_OF_EMPTY_SETTING.items():
+        if name in origins and not overrides[name].strip():
+            problems.add(f"{origins[name]} is empty, which {consequence}: specify a value, or unset it", name)
 
 
 def _derive_from_broker(broker: Broker, specified: Mapping[str, Any], problems: Problems) -> dict[str, str]:

@@ -1,19 +1,28 @@
-"""Maps `DANUBE_RAFT_*` environment variables to settings, and detects unrecognized variables.
+"""Maps `DANUBE_RAFT_*` environment variables to settings, and detects misspelled variables.
 
-Every setting has an environment variable, as does almost every command-line option. Kubernetes injects variables with
-the same prefix for each service whose name starts with `danube-raft`:
-https://kubernetes.io/docs/concepts/services-networking/service/#environment-variables. The name of a setting or an
-option must never collide with such a variable.
+Every setting has an environment variable, as does almost every command-line option. Other software uses the prefix too,
+so an unknown variable is an error only if it is close to a name on which the reader depends.
+
+Kubernetes and Docker inject variables for each service or link whose name starts with `danube-raft`:
+https://kubernetes.io/docs/concepts/services-networking/service/#environment-variables. They never count as misspelled,
+and the name of a setting or an option must never collide with them.
 """
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Collection, Mapping
 
 from danube_raft.config.settings import setting_descriptions
+from danube_raft.errors import ConfigInvalid
 
 PREFIX = "DANUBE_RAFT_"
+
+MIN_TYPO_SIMILARITY = 0.8
+"""Minimum similarity (0 to 1) to a known name at which an unknown variable counts as misspelled."""
+MIN_PART_SIMILARITY = 0.7
+"""The minimum if one name contains the other, as with `DANUBE_RAFT_CERT_FILE` or `DANUBE_RAFT_DATA_DIRECTORY`."""
 
 CLI_VARIABLES = frozenset(
     """
@@ -34,15 +43,18 @@ CLI_VARIABLES = frozenset(
 )
 """Environment variables that the command line reads, or sets for its child processes."""
 
-_KUBERNETES_SERVICE_PATTERN = re.compile(
-    r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)"
+_SERVICE_PATTERN = re.compile(
+    r"""(\w+_)?(
+        SERVICE_HOST=.* | SERVICE_PORT(_\w+)?=.* | PORT_[0-9]+_(TCP|UDP|SCTP)\w*=.* | PORT=(tcp|udp|sctp)://.*
+        | ENV_\w+=.* | NAME=/.*  # only Docker's links
+    )""",
+    re.VERBOSE | re.DOTALL,
 )
-_KUBERNETES_PORT_PATTERN = re.compile(r"(.+_)?PORT=(tcp|udp|sctp)://.*")
 
 
 def is_kubernetes_variable(name: str, value: str = "tcp://") -> bool:
-    """Whether Kubernetes sets this variable for a service. `name` is what follows the prefix."""
-    return bool(_KUBERNETES_SERVICE_PATTERN.fullmatch(name) or _KUBERNETES_PORT_PATTERN.fullmatch(f"{name}={value}"))
+    """Whether Kubernetes sets this variable for a service, or Docker for a link. `name` is what follows the prefix."""
+    return bool(_SERVICE_PATTERN.fullmatch(f"{name}={value}"))
 
 
 def setting_for_variable(variable: str) -> str | None:
@@ -58,21 +70,52 @@ def closest_name(name: str, candidates: Collection[str] = (), min_similarity: fl
     return next(iter(get_close_matches(name.lower(), candidates or setting_descriptions(), 1, min_similarity)), None)
 
 
-def unknown_variable_warnings(environment: Mapping[str, str], min_similarity: float = 0.0) -> list[str]:
-    """Return a warning for each unrecognized `DANUBE_RAFT_*` variable.
-
-    If `min_similarity` is set, only variables that are at least that similar to a known name are reported.
-    """
-    known_names = [*setting_descriptions(), *map(str.lower, CLI_VARIABLES)]
-    warnings = []
+def find_unknown_variables(environment: Mapping[str, str]) -> dict[str, str | None]:
+    """Return each `DANUBE_RAFT_*` variable that has no effect, with the lowercase name that it misspells, if any."""
+    intended_names = {}
     for variable, value in sorted(environment.items()):
-        name = variable.lower().removeprefix(PREFIX.lower())
-        has_prefix = name != variable.lower()
-        if not has_prefix or name in known_names or is_kubernetes_variable(name.upper(), value):
-            continue
+        name = variable.upper().removeprefix(PREFIX)
+        is_known = setting_for_variable(variable) or variable.removeprefix(PREFIX) in CLI_VARIABLES
+        if name != variable.upper() and not is_known and not is_kubernetes_variable(name, value):
+            intended_names[variable] = _find_intended_name(name.lower().replace("-", "_"))
+    return intended_names
 
-        suggestion = closest_name(name.replace("-", "_"), known_names, min_similarity or 0.6)
-        hint = f"did you mean {PREFIX}{suggestion.upper()}?" if suggestion else "see danube-raft node start --help"
-        if suggestion or not min_similarity:
+
+def _list_known_names() -> list[str]:
+    return [*setting_descriptions(), *map(str.lower, CLI_VARIABLES)]
+
+
+def _find_intended_name(name: str) -> str | None:
+    known_names = _list_known_names()
+    if intended_name := closest_name(name, known_names, MIN_TYPO_SIMILARITY):
+        return intended_name
+    overlapping_names = [known for known in known_names if known in name or name in known]
+    return closest_name(name, overlapping_names, MIN_PART_SIMILARITY) if overlapping_names else None
+
+
+def describe_misspelling(variable: str, intended_name: str) -> str:
+    """Return the error message for a result of `find_unknown_variables`."""
+    return f"unknown environment variable {variable}: rename it to {PREFIX}{intended_name.upper()}, or unset it"
+
+
+def unknown_variable_warnings(environment: Mapping[str, str]) -> list[str]:
+    """Return a warning for each unknown variable, except for a misspelled setting, which `load` rejects."""
+    warnings = []
+    for variable, intended_name in find_unknown_variables(environment).items():
+        if intended_name not in setting_descriptions():
+            suggestion = intended_name or closest_name(variable[len(PREFIX) :], _list_known_names())
+            hint = f"did you mean {PREFIX}{suggestion.upper()}?" if suggestion else "see danube-raft node start --help"
             warnings.append(f"environment variable {variable} has no effect because it matches no setting: {hint}")
     return warnings
+
+
+def read_config_variable() -> str | None:
+    """Return the configuration file in `DANUBE_RAFT_CONFIG`. Raises ConfigInvalid if that is empty or misspelled."""
+    path = os.environ.get(f"{PREFIX}CONFIG")
+    if path is None:
+        for variable, intended_name in find_unknown_variables(os.environ).items():
+            if intended_name == "config":
+                raise ConfigInvalid(describe_misspelling(variable, intended_name))
+    elif not path.strip():
+        raise ConfigInvalid(f"environment variable {PREFIX}CONFIG is empty: specify a file, or unset it")
+    return path

@@ -43,13 +43,55 @@ def test_top_level_help_explains_environment_variables(run):
 
 
 def test_only_likely_misspelled_variables_cause_a_warning(run, monkeypatch):
-    """With a misspelled DANUBE_RAFT_ENDPOINTS, the command would write to a node on this host."""
+    """A script may pass its own variable as --endpoints."""
     monkeypatch.setenv("DANUBE_RAFT_ENDPOINT", "db1:7750")
     monkeypatch.setenv("DANUBE_RAFT_IMAGE", "registry/danube-raft:1")
     result = run("--endpoints", "127.0.0.1:1", "--timeout", "100ms", "get", "/a")
     warnings = [line for line in result.err.splitlines() if line.startswith("warning: ")]
     assert len(warnings) == 1
-    assert warnings[0].endswith("did you mean DANUBE_RAFT_ENDPOINTS?")
+    assert warnings[0].endswith("rename it to DANUBE_RAFT_ENDPOINTS, or unset it")
+
+
+@pytest.fixture
+def default_node(node, monkeypatch):
+    """The fake node, at the endpoint that a command uses by default."""
+    monkeypatch.setattr("danube_raft_cli.options.DEFAULT_ENDPOINTS", node.endpoint)
+    return node
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "message"),
+    [
+        ("DANUBE_RAFT_ENDPOINTS", "", "DANUBE_RAFT_ENDPOINTS is empty"),
+        ("DANUBE_RAFT_ENDPOINTS", '""', "DANUBE_RAFT_ENDPOINTS is empty"),
+        ("DANUBE_RAFT_ENDPOINT", "db1:7750", "rename it to DANUBE_RAFT_ENDPOINTS"),
+        ("danube_raft_endpoints", "db1:7750", "rename it to DANUBE_RAFT_ENDPOINTS"),
+    ],
+)
+def test_empty_or_misspelled_endpoints_never_select_the_local_node(
+    run, default_node, monkeypatch, variable, value, message
+):
+    monkeypatch.setenv(variable, value)
+    result = run("put", "/a", "1")
+    assert (result.code, message in result.err) == (2, True)
+    assert run("get", "/a", "--endpoints", default_node.endpoint).code == 3
+
+
+def test_misspelled_key_file_variable_never_selects_the_default_key(run_fake, monkeypatch):
+    monkeypatch.delenv("DANUBE_RAFT_KEY_FILE")
+    monkeypatch.setenv("DANUBE_RAFT_KEYFILE", "reader.key")
+    result = run_fake("put", "/a", "1")
+    assert (result.code, "rename it to DANUBE_RAFT_KEY_FILE" in result.err) == (2, True)
+    assert run_fake("get", "/a", "--key-file", "").code == 3
+
+
+@pytest.mark.parametrize(("name", "value"), [("CONFIG", ""), ("CONFIG_FILE", "node.yaml"), ("CONFG", "node.yaml")])
+def test_empty_or_misspelled_config_variable_starts_no_node(run, tmp_path, monkeypatch, started_configs, name, value):
+    monkeypatch.setenv(f"DANUBE_RAFT_{name}", value)
+    assert (run("node", "start").code, started_configs) == (2, [])
+    (tmp_path / "node.yaml").write_text("log_level: debug")
+    run("node", "start", "--config", str(tmp_path / "node.yaml"))
+    assert started_configs[0].log_level == "debug"
 
 
 def test_cli_option_env_variables_cause_no_unknown_variable_warning():
@@ -70,12 +112,12 @@ def test_config_file_path_is_read_from_environment(run, tmp_path, monkeypatch):
     assert "none.yaml" in result.err
 
 
-def test_node_verify_warns_about_unknown_variable(run, tmp_path, monkeypatch):
-    """Without the warning, the operator could verify the wrong directory."""
+@pytest.mark.parametrize("command", ["start", "verify", "recover"])
+def test_node_command_rejects_misspelled_setting(run, tmp_path, monkeypatch, started_configs, command):
     monkeypatch.setenv("DANUBE_RAFT_DATADIR", "/elsewhere")
-    result = run("node", "verify", "--data-dir", str(tmp_path))
-    assert result.err.startswith("warning: environment variable DANUBE_RAFT_DATADIR has no effect")
-    assert "did you mean DANUBE_RAFT_DATA_DIR?" in result.err
+    result = run("node", command, "--data-dir", str(tmp_path))
+    assert (result.code, started_configs) == (2, [])
+    assert "DANUBE_RAFT_DATADIR: rename it to DANUBE_RAFT_DATA_DIR" in result.err
 
 
 @pytest.mark.parametrize(
@@ -92,12 +134,6 @@ def test_enum_option_values_are_case_insensitive(run_fake, monkeypatch):
     assert "--output 'XML': expected simple, table or json" in run_fake("get", "/k", "-o", "XML").err
 
 
-def test_repeated_seed_nodes_flags_merge_but_only_last_config_flag_is_used(run, tmp_path, started_configs):
+def test_repeated_seed_nodes_flags_merge(run, started_configs):
     run("node", "start", "--seed-nodes", "a:1", "--seed-nodes", "b:1,c:1")
     assert started_configs[0].seed_nodes == ("a:1", "b:1", "c:1")
-    files = [tmp_path / "a.yaml", tmp_path / "b.yaml"]
-    for file in files:
-        file.write_text(f"data_dir: /{file.name}")
-    result = run("node", "start", "--config", str(files[0]), "--config", str(files[1]))
-    assert started_configs[1].data_dir == "/b.yaml"
-    assert f"warning: --config was given more than once; only the last file is read: {files[1]}" in result.err

@@ -118,7 +118,7 @@ def test_seed_nodes_can_be_set_in_every_config_source(tmp_path, monkeypatch):
     monkeypatch.setenv("DANUBE_RAFT_SEED_NODES", "b:1,b:2")
     assert load(path).seed_nodes == ("b:1", "b:2")
     assert load(path, {"seed_nodes": ["c:1", "[::1]:2"]}).seed_nodes == ("c:1", "[::1]:2")
-    monkeypatch.setenv("DANUBE_RAFT_SEED_NODES", "")
+    monkeypatch.setenv("DANUBE_RAFT_SEED_NODES", '""')
     assert load().seed_nodes == ()
 
 
