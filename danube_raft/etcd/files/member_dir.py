@@ -37,7 +37,12 @@ from danube_raft.etcd.files.membership import (
 )
 from danube_raft.etcd.files.raft_log import RaftLogReader
 from danube_raft.etcd.files.raft_snapshot import EtcdRaftSnapshot, list_raft_snapshots, read_raft_snapshot
-from danube_raft.etcd.files.reader import check_storage_version, read_compaction_revision, read_meta_integer
+from danube_raft.etcd.files.reader import (
+    check_storage_version,
+    has_corrupt_alarm,
+    read_compaction_revision,
+    read_meta_integer,
+)
 from danube_raft.wire import codec
 
 DATABASE_NAME: Final = "db"
@@ -281,9 +286,7 @@ class _Database:
         self.remaining_s_by_lease: dict[int, int] = {lease_id: remaining_s for lease_id, _, remaining_s in leases}
 
         self.is_auth_enabled = dict(file.items(buckets.AUTH)).get(buckets.AUTH_ENABLED_KEY) == b"\1"
-        self.has_corrupt_alarm = any(
-            protobuf.decode(alarm, 0, 0)[1] == entries.CORRUPT_ALARM for alarm, _ in file.items(buckets.ALARMS)
-        )
+        self.has_corrupt_alarm = has_corrupt_alarm(file)
         self.known_member_ids = {
             parse_member_id(key) for name in (buckets.MEMBERS, buckets.REMOVED_MEMBERS) for key, _ in file.items(name)
         }

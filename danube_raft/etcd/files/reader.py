@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat
-from danube_raft.etcd.files import auth, buckets, protobuf, supplement
+from danube_raft.etcd.files import auth, buckets, entries, protobuf, supplement
 from danube_raft.etcd.files.bolt_pages import INITIAL_TRANSACTION_ID
 from danube_raft.etcd.files.bolt_reader import BoltReader
 from danube_raft.etcd.files.revisions import RevisionReader, shrink_history
@@ -160,6 +160,11 @@ def check_storage_version(meta: Mapping[bytes, bytes]) -> None:
         )
 
 
+def has_corrupt_alarm(file: BoltReader) -> bool:
+    """Whether etcd has found that the data of its members differs."""
+    return any(protobuf.decode(alarm, 0, 0)[1] == entries.CORRUPT_ALARM for alarm, _ in file.items(buckets.ALARMS))
+
+
 class _MachineBuilder:
     def __init__(self, file: BoltReader, max_state_bytes: int, keeps_values: bool = True) -> None:
         if not (file.has_bucket(buckets.KEYS) and file.has_bucket(buckets.META)):
@@ -186,6 +191,11 @@ class _MachineBuilder:
         machine = self._machine
         saved_state = self._supplement
         self._warn_about_file_integrity()
+        if has_corrupt_alarm(file):
+            self._unsupported_reasons.append(
+                "the alarm CORRUPT: this member's data may be wrong, so use a snapshot of an intact member, taken "
+                "after `etcdctl alarm disarm`"
+            )
 
         meta = dict(file.items(buckets.META))
         check_storage_version(meta)
@@ -235,8 +245,6 @@ class _MachineBuilder:
             self._warnings.append(NO_CHECKSUM_WARNING)
         if not self._file.has_both_meta_pages:
             self._warnings.append("one meta page is corrupt, so etcd's last commit may be missing")
-        if any(self._file.items(buckets.ALARMS)):
-            self._warnings.append("etcd had an active alarm (NOSPACE or CORRUPT), which is not carried over")
 
     def _warn_about_unusable_passwords(self, accounts: Accounts) -> None:
         for name, account in accounts.by_name.items():

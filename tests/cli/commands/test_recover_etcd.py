@@ -2,6 +2,7 @@
 
 import pytest
 
+from danube_raft.etcd.files import buckets, entries, protobuf
 from danube_raft.offline.saved_snapshot import load_native
 from tests.support.etcd.etcd_files import EditableFile, extract_real_file, write_snapshot_file
 from tests.support.kv.kv_driver import Driver
@@ -48,6 +49,15 @@ def test_own_state_cannot_keep_its_revisions(recover, run, tmp_path):
     from_directory = run("node", "recover", "--data-dir", str(tmp_path / "data"), "--bump-revision", "0")
     for result in (from_backup, from_directory):
         assert (result.code, "always jump" in result.err, (tmp_path / "data").exists()) == (2, True, False)
+
+
+@pytest.mark.parametrize(("alarm", "code"), [(1, 0), (entries.CORRUPT_ALARM, 2)], ids=["NOSPACE", "CORRUPT"])
+def test_corrupt_alarm_of_etcd_stops_the_recovery(recover, tmp_path, alarm, code):
+    file = EditableFile(extract_real_file(tmp_path))
+    file[buckets.ALARMS] = {protobuf.encode(7, alarm): b""}
+    result = recover(file.save())
+    assert (result.code, "alarm disarm" in result.err, (tmp_path / "data").exists()) == (code, bool(code), not code)
+    assert not code or recover(file.path, "--skip-unsupported").code == 0
 
 
 def test_truncated_etcd_file_creates_no_data_directory(recover, tmp_path):
