@@ -81,7 +81,7 @@ def save(
     from danube_raft.backup.encryption import parse_recipient, read_recipients
 
     from ..stream import is_stdout
-    from .snapshot_target import UNCOMPARED_SNAPSHOT_WARNING, save_to_target
+    from .snapshot_target import save_to_target
 
     wait_ms = parse_duration_ms("--wait", wait)
     recipients = [parse_recipient(text, "--recipient") for text in recipient or ()]
@@ -95,7 +95,7 @@ def save(
             file, recipients, lambda path: _save_with_failover(settings, path, wait_ms, consistency), is_stale=is_stale
         )
     if is_stale and is_backup_name(Path(file).name):
-        warn(UNCOMPARED_SNAPSHOT_WARNING)
+        warn("with this name, the file counts as the latest backup, although an earlier backup may contain more writes")
 
     fields = meta._asdict() | {"file": address, "endpoint": endpoint, "sha256": meta.sha256.hex()}
     fields = {key: fields[key] for key in ("file", "endpoint", "index", "term", "cluster_id", "size", "sha256")}

@@ -25,24 +25,27 @@ from ..output import warn
 from ..snapshot_source import staged_input
 
 
-def date_stale_snapshot(location: Location, path: Path, meta: SnapshotMeta, started_at: float) -> float | None:
-    """Return the Unix time for the name of the snapshot at `path`, or None if it cannot be compared."""
-    try:
-        backups = find_backups(location.list_files(), time.time(), meta.cluster_id)
-        if not backups:
-            return started_at
-        latest = backups[-1]
-        latest_index = _read_index(location, latest)
-        if latest_index is None:
-            date: float = read_wall_ms(read(path)) // 1_000
-        elif latest_index > meta.index:
-            date = latest.started_at
-        else:
-            return started_at
-    except DanubeRaftError:
-        return None
+def date_stale_snapshot(location: Location, path: Path, meta: SnapshotMeta, started_at: float) -> float:
+    """Return the Unix time for the name of the snapshot at `path`.
+
+    Raises typer.BadParameter if the snapshot cannot be compared, and the errors of the location.
+    """
+    backups = find_backups(location.list_files(), time.time(), meta.cluster_id)
+    if not backups:
+        return started_at
+    latest = backups[-1]
+    latest_index = _read_index(location, latest)
+    if latest_index is None:
+        date: float = read_wall_ms(read(path)) // 1_000
+    elif latest_index > meta.index:
+        date = latest.started_at
+    else:
+        return started_at
     if not date:
-        return None
+        raise typer.BadParameter(
+            f"nothing was saved, because this stale snapshot may have fewer writes than {latest.name}, which it would "
+            "hide from a recovery. Save it under a name of its own, such as survivor.snap"
+        )
 
     date = int(min(date, started_at))
     used_dates = {backup.started_at for backup in backups}

@@ -34,16 +34,11 @@ from danube_raft.errors import DanubeRaftError
 from danube_raft.storage.files import convert_os_errors, is_directory
 from danube_raft.storage.snapshot_file import SUFFIX, SnapshotMeta
 
-from ..output import warn
 from ..progress import ProgressBar
 from ..stream import DESCRIPTOR_DIRECTORY, STDIO_PATH, move_to_memory_if_disk_is_full, staged_output, temporary_file
 from .snapshot_date import date_stale_snapshot
 from .snapshot_download import check_writable
 
-UNCOMPARED_SNAPSHOT_WARNING = (
-    "this file counts as the latest backup in its location, although an earlier backup may contain more writes: "
-    "compare them with `danube-raft snapshot status` before you recover"
-)
 _OBJECT_SUFFIXES = (SUFFIX, ENCRYPTED_SUFFIX)
 """A URL with one of these endings names an object. Any other URL is a prefix."""
 
@@ -93,10 +88,7 @@ def save_to_target(
         endpoint, meta = download(snapshot_path)
 
         if not name and is_stale:
-            date = date_stale_snapshot(location, snapshot_path, meta, started_at)
-            if date is None:
-                warn(UNCOMPARED_SNAPSHOT_WARNING)
-            started_at = date or started_at
+            started_at = date_stale_snapshot(location, snapshot_path, meta, started_at)
         name = name or backup_name(meta.cluster_id, started_at, is_encrypted=bool(recipients))
 
         with (

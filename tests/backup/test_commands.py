@@ -14,6 +14,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+import typer
 
 from danube_raft import MetadataStore
 from danube_raft.backup.catalog import backup_name, find_backups
@@ -168,8 +169,12 @@ def test_stale_snapshot_ranks_below_a_more_recent_backup(tmp_path, capfd, key_fi
     ranking = [backup.name for backup in find_backups(BackupDirectory(directory).list_files(), time.time())]
     assert ranking == ([*names, saved.name] if is_latest else [saved.name, *names])
     saved.unlink()
-    save(0)
-    assert ("may contain more writes" in capfd.readouterr().err) == (latest != "readable")
+    if latest == "readable":
+        save(0).unlink()
+    else:
+        with pytest.raises(typer.BadParameter, match="may have fewer writes"):
+            save(0)
+    assert sorted(path.name for path in directory.iterdir()) == names
 
 
 def test_stale_save_continues_an_encrypted_series(run, endpoints, key_files, tmp_path):
