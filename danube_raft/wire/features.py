@@ -95,6 +95,8 @@ PRIVATE_LEASE_OWNERS: Final = 9
 """The lease of a key with a TTL records the user who set the TTL, and that user may read it (`kv/lease_access.py`)."""
 
 # Release 0.12.0.
+EXPORTED_MEMBERS: Final = 10
+"""A snapshot in etcd's format lists the members, so that a recovery from it replaces them (`etcd/files/writer.py`)."""
 EXPIRING_TOKENS: Final = 10
 """By default, every member issues tokens that carry an expiry (`node/kv_server/clients/tokens.py`)."""
 PUTS_KEEP_TTL: Final = 10

@@ -221,6 +221,7 @@ class _MachineBuilder:
         self._attach_keys_to_leases(leases)
 
         if self._is_untouched_by_etcd:
+            machine.configuration = next(iter(saved_state.configuration), b"")
             machine.sessions = Sessions.restore(
                 (session.id, session.used_ms, session.low_water, dict(session.results))
                 for session in saved_state.sessions

@@ -27,8 +27,8 @@ from danube_raft.wire import codec
 from danube_raft.wire.commands import SessionId
 
 BUCKET: Final = b"danube-raft"
-FORMAT_VERSION: Final = 2
-"""Format 2 adds the quota. A state without a stored quota is written in format 1, which release 0.3.0 reads."""
+FORMAT_VERSION: Final = 3
+"""Format 2 adds the quota, and format 3 the configuration. A state is written in the lowest format that holds it."""
 ITEMS_PER_BLOCK: Final = 1_000
 _HEADER_FIELD_COUNT: Final = 6
 
@@ -82,11 +82,18 @@ class Supplement(NamedTuple):
     leases: Iterable[LeaseDetails] = ()
     users: Sequence[RecordedUser] = ()
     sessions: Iterable[SavedSession] = ()
+    configuration: Sequence[bytes] = ()
+    """The packed `Configuration` as the only item, if it is known."""
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """The items of the bucket."""
         header_fields = self[:_HEADER_FIELD_COUNT]
-        header = (FORMAT_VERSION, *header_fields) if self.stored_quota_bytes else (1, *header_fields[:-1])
+        if self.configuration:
+            header = (3, *header_fields)
+        elif self.stored_quota_bytes:
+            header = (2, *header_fields)
+        else:
+            header = (1, *header_fields[:-1])
         sections: list[Any] = [header, *self[_HEADER_FIELD_COUNT:]]
         for section_number, items in enumerate(sections):
             remaining_items = iter(items)
@@ -113,7 +120,7 @@ def read_supplement(items: Iterable[tuple[bytes, bytes]]) -> Supplement:
                     f"{FORMAT_VERSION}"
                 )
 
-        header, created_ms, counters, leases, users, sessions = sections
+        header, created_ms, counters, leases, users, sessions, configuration = sections
         if header[0] == 1:
             header.append(0)
         _, cluster_id, revision, compaction_revision, cluster_ms, next_lease_id, stored_quota_bytes = header
@@ -129,6 +136,7 @@ def read_supplement(items: Iterable[tuple[bytes, bytes]]) -> Supplement:
             leases=list(starmap(LeaseDetails, leases)),
             users=list(starmap(RecordedUser, users)),
             sessions=list(starmap(SavedSession, sessions)),
+            configuration=configuration,
         )
     except (ValueError, TypeError, LookupError) as error:
         raise Corrupt(f"the bucket {BUCKET.decode()} is corrupt: {error}") from None

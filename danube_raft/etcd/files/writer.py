@@ -60,6 +60,7 @@ def write_etcd_file(snapshot: SnapshotReader, cluster_id: int) -> tuple[int, Ite
     accounts, recorded_users = auth.convert_paths_to_roles(users)
     compaction_revision = etcd_compaction_revision(index.finish(oldest_revision))
     newest_revision = max(header.revision, compaction_revision)
+    exports_members = header.configuration and header.feature_level >= features.EXPORTED_MEMBERS
 
     def encode_supplement() -> Iterator[Item]:
         return Supplement(
@@ -74,6 +75,7 @@ def write_etcd_file(snapshot: SnapshotReader, cluster_id: int) -> tuple[int, Ite
             leases=_read_lease_details(snapshot),
             users=recorded_users,
             sessions=_read_sessions(snapshot),
+            configuration=[header.configuration] if exports_members else [],
         ).items()
 
     bucket_contents: Buckets = {

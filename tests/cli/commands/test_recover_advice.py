@@ -14,11 +14,15 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid, Corrupt
+from danube_raft.kv.machine import Machine
 from danube_raft.launch.start import locked_data_dir
 from danube_raft.node.rejoin import assign_new_id
 from danube_raft.storage.data_dir import DataDir
+from danube_raft.wire import features
+from danube_raft.wire.entry import Configuration, pack_configuration
 from danube_raft_cli.etcd_command.main import read_options
 from danube_raft_cli.etcd_command.translation import build_config
+from tests.support.etcd.etcd_files import CLUSTER_ID, EditableFile, write_snapshot_file
 from tests.support.storage.data_dirs import CLUSTER, MEMBER, NODE, build_data_dir
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("recovery_clock")]
@@ -89,6 +93,23 @@ def test_command_of_a_page(run, run_printed, tmp_path, monkeypatch, command):
     }.items():
         command = re.sub(pattern, value, command)
     assert ("replaces NOTHING" if is_trial or "etcd.db" in command else REPLACES) in run_printed(command)
+
+
+@pytest.mark.parametrize(
+    ("levels_below", "is_through_etcd", "replaces"), [(0, False, True), (0, True, False), (1, False, False)]
+)
+def test_own_snapshot_in_etcds_format_replaces_its_cluster(
+    run_printed, tmp_path, monkeypatch, levels_below, is_through_etcd, replaces
+):
+    """Older releases must read the file of a lower level. After a restore in etcd, its members are outdated."""
+    machine = Machine()
+    machine.set_feature_level(features.EXPORTED_MEMBERS - levels_below)
+    machine.history.put(None, ("/a", b"", 2, 2, 1, 0, 0))
+    machine.configuration = pack_configuration(Configuration((MEMBER,)))
+    file = write_snapshot_file(tmp_path, machine)
+    configure_node(monkeypatch)
+    output = run_printed(f"danube-raft node recover --from {EditableFile(file).save() if is_through_etcd else file}")
+    assert (f"replaces: cluster {CLUSTER_ID}," if replaces else "replaces NOTHING") in output
 
 
 def test_command_for_force_new_cluster(run_printed, tmp_path):
