@@ -57,9 +57,9 @@ def _delete_run_keys(settings: Settings, load_generator: LoadGenerator, key_pref
     try:
         load_generator.wait_for_in_flight_writes(key_prefix, timeout_ms)
         with replace(settings, timeout_ms=timeout_ms).store() as store:
-            store.delete_prefix(key_prefix)
+            store.delete_prefix(key_prefix, atomic=False)
     except DanubeRaftError as error:
         warn(
             f"cannot delete the keys below {key_prefix} ({code_name(type(error))}: {error.message}); run: "
-            f"danube-raft delete {key_prefix} --prefix"
+            f"danube-raft delete {key_prefix} --prefix --in-steps"
         )

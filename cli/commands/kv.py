@@ -92,6 +92,15 @@ VALUE_HELP = (
     "A number that readers would print differently, such as 1.10 or 77950e8, is rejected: use --text for a string."
 )
 EMPTY_STDIN_MESSAGE = "stdin is empty: check the command before the pipe. For an empty value, pass '' instead of -"
+KeepLeaseOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--keep-lease/--no-keep-lease",
+        help="Keep the lease or TTL of an existing key, or make the key permanent. A key that has a lease or TTL "
+        "needs one of these, --ttl or --lease.",
+        show_default=False,
+    ),
+]
 LeaseOption = Annotated[
     str | None,
     typer.Option(
@@ -338,6 +347,7 @@ def put(
         duration_option("Delete the key after this time, such as 500ms, 32s or 5m. A bare number means seconds."),
     ] = None,
     lease: LeaseOption = None,
+    keep_lease: KeepLeaseOption = None,
     prev: Annotated[bool, typer.Option("--prev", help="Also print the previous value.")] = False,
     raw: Annotated[bool, typer.Option("--raw", help="Store the bytes of VALUE unchanged instead of as JSON.")] = False,
     text: TextOption = False,
@@ -350,8 +360,7 @@ def put(
       danube-raft put /topics/orders '{"partitions": 3}'
       danube-raft put /brokers/b1 ready --ttl 32s
     """
-    if ttl is not None and lease is not None:
-        raise typer.BadParameter("use --ttl or --lease, not both")
+    _check_lease_options(ttl, lease, keep_lease)
     ttl_ms = None if ttl is None else parse_duration_ms("--ttl", ttl)
     data = _encode_value(value, raw=raw, text=text)
 
@@ -359,7 +368,7 @@ def put(
         _reject_quoting_raw_value(store, key, data)
         lease_id = 0 if lease is None else resolve_lease_id(store, lease)
         if ttl_ms is None:
-            put_result = store.put(key, data, prev=prev, lease=lease_id)
+            put_result = store.put(key, data, prev=prev, lease=lease_id, keep_lease=keep_lease)
         else:
             put_result = store.put_with_ttl(key, data, ttl_ms, prev=prev)
 
@@ -383,18 +392,38 @@ def put(
     show(settings.format(), fields, header, [row], lines)
 
 
+def _check_lease_options(ttl: str | None, lease: str | None, keep_lease: bool | None) -> None:
+    if ttl is not None and lease is not None:
+        raise typer.BadParameter("use --ttl or --lease, not both")
+    if keep_lease and (ttl is not None or lease is not None):
+        raise typer.BadParameter(f"use --keep-lease or {'--lease' if ttl is None else '--ttl'}, not both")
+
+
 @with_settings()
-def delete(settings: Settings, key: KeyOrPrefix, prefix: PrefixOption = False) -> None:
+def delete(
+    settings: Settings,
+    key: KeyOrPrefix,
+    prefix: PrefixOption = False,
+    in_steps: Annotated[
+        bool,
+        typer.Option(
+            "--in-steps",
+            help="Let --prefix delete more than `delete_max_keys` keys, in several revisions that readers can see.",
+        ),
+    ] = False,
+) -> None:
     """Delete a key, or all keys with a prefix.
 
     Prints the number of deleted keys. It is not an error if no key matches.
     """
+    if in_steps and not prefix:
+        raise typer.BadParameter("--in-steps needs --prefix")
     with settings.store() as store:
-        removed_count = _delete_prefix(store, key) if prefix else store.delete(key)
+        removed_count = _delete_prefix(store, key, in_steps) if prefix else store.delete(key)
     show_result(settings.format(), {"removed": removed_count}, str(removed_count))
 
 
-def _delete_prefix(store: MetadataStore, prefix: str) -> int:
+def _delete_prefix(store: MetadataStore, prefix: str, in_steps: bool) -> int:
     def poll_deleted_key_count() -> int:
         # The total is the number of keys left at the first progress update, so a quick delete needs no extra request.
         remaining_keys = store.count(prefix, consistency="stale")
@@ -402,7 +431,7 @@ def _delete_prefix(store: MetadataStore, prefix: str) -> int:
         return progress.total - remaining_keys
 
     with ProgressBar("deleting the remaining keys", unit="keys", count=poll_deleted_key_count) as progress:
-        return store.delete_prefix(prefix)
+        return store.delete_prefix(prefix, atomic=not in_steps)
 
 
 @with_settings()
@@ -420,6 +449,7 @@ def cas(
     revision: Annotated[int | None, count_option("Store NEW only if the key was last changed at revision N.")] = None,
     ttl: Annotated[str | None, duration_option("Delete the key after this time.")] = None,
     lease: LeaseOption = None,
+    keep_lease: KeepLeaseOption = None,
     raw: Annotated[bool, typer.Option("--raw", help="Treat EXPECTED and NEW as bytes instead of JSON.")] = False,
     text: TextOption = False,
 ) -> None:
@@ -436,8 +466,7 @@ def cas(
 
     if absent and revision is not None:
         raise typer.BadParameter("use --absent or --revision, not both")
-    if ttl is not None and lease is not None:
-        raise typer.BadParameter("use --ttl or --lease, not both")
+    _check_lease_options(ttl, lease, keep_lease)
     omits_expected_value = absent or revision is not None
     if omits_expected_value and len(values) != 1:
         raise typer.BadParameter("expected KEY NEW with --absent or --revision")
@@ -460,7 +489,9 @@ def cas(
         if revision is not None:
             _reject_quoting_raw_value(store, key, encoded_values[-1])
         lease_id = 0 if lease is None else resolve_lease_id(store, lease)
-        result = store.compare_and_swap(key, expected, encoded_values[-1], ttl_ms=ttl_ms, lease=lease_id)
+        result = store.compare_and_swap(
+            key, expected, encoded_values[-1], ttl_ms=ttl_ms, lease=lease_id, keep_lease=keep_lease
+        )
 
     _show_cas_result(key, result, settings.format())
     if not result.swapped:

@@ -93,6 +93,8 @@ def txn(
       {"allocate_id": COUNTER}         [count]
       {"txn": {"then": [...]}}         a nested transaction with its own compare, then and else
 
+    A put on a key that has a lease or TTL needs "lease", or "keep_lease": true or false.
+
     Write a key that is not valid UTF-8 as {"base64": "…"}.
     """
     transaction = parse_txn(read_stdin())
@@ -242,6 +244,10 @@ def _parse_step(item: JsonObject) -> Step[Any]:
         if "value" not in named_arguments and not named_arguments.get("keep_value"):
             raise typer.BadParameter("put needs a value")
         named_arguments["value"] = encode_json(named_arguments["value"]) if "value" in named_arguments else b""
+        if "keep_lease" in named_arguments:
+            named_arguments.setdefault("lease", 0)
+        elif named_arguments.get("keep_value") and "lease" not in named_arguments:
+            raise typer.BadParameter('put with keep_value needs "lease", or "keep_lease": true or false')
 
     step: Step[Any] = Step(
         step_name,

@@ -76,7 +76,7 @@ def write_entries(store: MetadataStore, dump: Dump, renewed_ttl_ms: int | None, 
 
     entries = list(dump.entries.values())
     unordered_puts = ((to_key(entry.key), entry.value) for entry in entries if not ordering_group(entry))
-    store.put_many(unordered_puts, on_result=on_key_written, on_error=on_error)
+    store.put_many(unordered_puts, keep_lease=False, on_result=on_key_written, on_error=on_error)
 
     keeps_all_leases = renewed_ttl_ms is None and dump.cluster_id == store.status()["cluster_id"]
     kept_keys = _write_keys_that_keep_their_lease(store, _select_entries_to_keep(entries, keeps_all_leases))
@@ -159,7 +159,7 @@ class _OrderedWriter:
         key = Key(to_key(change.key))
         if change.value is None:
             return key.delete()
-        return key.put(change.value, lease=self._new_lease_ids[change.lease] if change.lease else 0)
+        return key.put(change.value, lease=self._new_lease_ids[change.lease] if change.lease else 0, keep_lease=False)
 
     def _renew_leases_if_due(self) -> None:
         ttl_ms = self._renewed_ttl_ms

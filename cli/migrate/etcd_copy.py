@@ -194,4 +194,4 @@ class KeyCopy:
 
 def _to_txn_step(change: KeyChange) -> Step[Any]:
     key = Key(to_key(change.key))
-    return key.delete() if change.value is None else key.put(change.value, lease=change.lease)
+    return key.delete() if change.value is None else key.put(change.value, lease=change.lease, keep_lease=False)

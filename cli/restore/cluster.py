@@ -209,4 +209,4 @@ def _build_compare_and_swap_txn(scope: RestoreScope, change: KeyRestore, new_lea
         # Below feature level 10, a put cannot name the lease of a TTL. Level 1 lacks `keep_lease`.
         return when(guard).then(key.put(target.value, keep_lease=True))
     lease = new_lease_ids[target.lease] if target.ttl_ms else target.lease
-    return when(guard).then(key.put(target.value, lease=lease))
+    return when(guard).then(key.put(target.value, lease=lease, keep_lease=False))

@@ -394,7 +394,7 @@ class UiApi:
             return {"is_no_json": True}
 
         if not ttl_ms:
-            step = Key(key).put(raw, keep_lease=old_record is not None and old_record.lease != 0)
+            step = Key(key).put(raw, keep_lease=True if old_record is not None and old_record.lease else None)
             self._write_if_unchanged(key, revision, step)
         elif not self._store.compare_and_swap(key, None, raw, ttl_ms=ttl_ms):
             raise DanubeRaftError(_KEY_EXISTS_MESSAGE)

@@ -42,16 +42,18 @@ from typing import (
 from danube_raft.client.record import PutResult, Record, UnopenedLeaseId, decode_record, lease_id
 from danube_raft.client.value import Codec
 from danube_raft.errors import InvalidArgument, Uncertain
+from danube_raft.wire.arguments import check_bool
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
 from danube_raft.wire.codec import WireArray, as_named_tuple
-from danube_raft.wire.declarations import Operation, RemovedResult, WireStep
-from danube_raft.wire.key_operations import AllocateIdOp, DeleteOp, DeletePrefixOp
+from danube_raft.wire.declarations import OMITTED, Operation, RemovedResult, WireStep
+from danube_raft.wire.key_operations import AllocateIdOp, DeleteOp
 from danube_raft.wire.transactions import (
     EMPTY,
     EQUAL,
     EXISTS,
     STEPS,
     TXN,
+    DeletePrefixStep,
     DeleteRangeStep,
     GetStep,
     PutStep,
@@ -182,6 +184,15 @@ class Step(Generic[ResultT_co]):
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
         """Return the step itself, so that the original steps can index a copy of an outcome."""
         return self
+
+
+def check_lease_choice(lease: SupportsIndex, keep_lease: bool) -> int:
+    """Return the `lease` argument of a write that states `keep_lease`. Raises InvalidArgument if the two conflict."""
+    check_bool("keep_lease", keep_lease)
+    lease_number = lease_id(lease)
+    if keep_lease and lease_number:
+        raise InvalidArgument("a write takes lease or keep_lease=True, not both")
+    return lease_number
 
 
 def _build_step(op: Operation[Any], read: Callable[[WireArray, Codec], T]) -> Step[T]:
@@ -351,7 +362,7 @@ class Key(_Comparable):
         return _Conditions([Condition(field, self.name, expected) for field, expected in expected_by_field.items()])
 
     def put(
-        self, value: Any, *, lease: SupportsIndex = 0, prev: bool = False, keep_lease: bool = False
+        self, value: Any, *, lease: SupportsIndex = 0, prev: bool = False, keep_lease: bool | None = None
     ) -> Step[PutResult]:
         """Return a step that sets the value of the key. Its result is a `PutResult`.
 
@@ -359,14 +370,14 @@ class Key(_Comparable):
             value: The value. It is not copied: the client encodes it when it receives the transaction.
             lease: A lease or lease ID to attach the key to.
             prev: Include the previous record in the result.
-            keep_lease: Keep the key's current lease. The key must exist.
+            keep_lease: True keeps the key's lease or TTL, and the key must exist. False makes the key permanent.
+                Without this or `lease`, a key that has a lease or TTL makes the transaction raise `InvalidArgument`.
         """
-        return _build_step(
-            PutStep(
-                key=self.name, value=_defer_encoding(value), prev=prev, lease=lease_id(lease), keep_lease=keep_lease
-            ),
-            PutResult.of,
+        lease = (lease_id(lease) or OMITTED) if keep_lease is None else check_lease_choice(lease, keep_lease)
+        step = PutStep(
+            key=self.name, value=_defer_encoding(value), prev=prev, lease=lease, keep_lease=keep_lease is True
         )
+        return _build_step(step, PutResult.of)
 
     def attach(self, lease: SupportsIndex, *, prev: bool = False) -> Step[PutResult]:
         """Return a step that attaches the key to another lease and keeps its value. The key must exist.
@@ -486,7 +497,7 @@ class Prefix(Keys):
 
     def delete(self) -> Step[int]:
         """Return a step that deletes all keys with the prefix. Its result is the number of deleted keys."""
-        return _build_step(DeletePrefixOp(prefix=self.name), _decode_removed_count)
+        return _build_step(DeletePrefixStep(prefix=self.name), _decode_removed_count)
 
     def _range_bounds(self) -> tuple[str | bytes, str | bytes | None, str | bytes | None]:
         return self.name, None, None

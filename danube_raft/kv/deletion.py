@@ -15,12 +15,13 @@ from danube_raft.kv.history import History
 from danube_raft.kv.reserved import ReservedKeys
 from danube_raft.wire.byte_key import AnyKey, next_key, prefix_end, prefix_range
 from danube_raft.wire.declarations import WireStep
-from danube_raft.wire.key_operations import DeleteOp, DeletePrefixOp
+from danube_raft.wire.key_operations import DeleteOp
 from danube_raft.wire.records import CREATE_REVISION
 from danube_raft.wire.transactions import (
     SINGLE_KEY_STEPS,
     STEP_NAME,
     Branch,
+    DeletePrefixStep,
     DeleteRangeStep,
     TxnOp,
     WireCondition,
@@ -39,7 +40,7 @@ def max_deleted_keys(history: History, reserved_keys: ReservedKeys, steps: Branc
         if step[STEP_NAME] in SINGLE_KEY_STEPS:
             continue
         op = parse_step(step)
-        if isinstance(op, DeletePrefixOp):
+        if isinstance(op, DeletePrefixStep):
             count += reserved_keys.count_unreserved(history, *prefix_range(op.prefix))
         elif isinstance(op, DeleteRangeStep):
             count += reserved_keys.count_unreserved(history, op.start, op.end)
@@ -77,7 +78,7 @@ def next_delete_chunk(
             last_key = key
             key = first_key_from(next_key(key))
         else:
-            steps.append(DeletePrefixOp(subprefix).to_step())
+            steps.append(DeletePrefixStep(subprefix).to_step())
             subprefix_end = prefix_end(subprefix)
             remaining_key_budget -= reserved.count_unreserved(history, subprefix, subprefix_end)
             last_key = next(

@@ -51,6 +51,7 @@ from danube_raft.kv.results import (
     RESULT_FIELDS_INDEX,
     Result,
     iter_records,
+    leased_key_error,
     limit_error,
     rejection_result,
     without_records,
@@ -81,7 +82,7 @@ from danube_raft.wire.commands import (
     find_seen_revision,
     unpack_batch,
 )
-from danube_raft.wire.declarations import EmptyResult, Handlers, Operation, RemovedResult
+from danube_raft.wire.declarations import OMITTED, EmptyResult, Handlers, Operation, RemovedResult
 from danube_raft.wire.entry import KIND_BATCH, KIND_CONFIGURATION, NO_ORIGIN, ORIGIN_NODE_ID, Entry
 from danube_raft.wire.limits import MAX_KEY_BYTES
 from danube_raft.wire.lock_keys import is_key_collision
@@ -264,7 +265,7 @@ class Machine(ReplicatedState):
     @key_ops.PutOp.handler(_handlers)
     def _put(self, op: key_ops.PutOp) -> key_ops.PutOpResult:
         key = op.key
-        lease = op.lease
+        lease = op.lease or 0
         history = self.history
 
         self._check_not_reserved(key)
@@ -275,6 +276,8 @@ class Machine(ReplicatedState):
         # For the most frequent command, `_write_record` is inlined and the result's constructor is bypassed.
         old_record = history.records.get(key)
         old_lease = 0 if old_record is None else old_record[LEASE]
+        if old_lease and op.lease is OMITTED and self.feature_level >= features.LEASE_PROTECTION:
+            raise leased_key_error(key)
         record = next_version(old_record, key, op.value, history.revision + 1, lease, self.wall_ms)
         if lease or old_lease:
             self.leases.move_key_between_leases(record[KEY], old_lease, lease)
@@ -337,11 +340,13 @@ class Machine(ReplicatedState):
             )
 
         self._check_space()
-        if ttl_ms is not None:
+        if ttl_ms:
             lease_id = self._set_key_ttl(key, old_record, ttl_ms)
         else:
             lease_id = 0
             if old_record is not None and old_record[LEASE]:
+                if ttl_ms is OMITTED and self.feature_level >= features.LEASE_PROTECTION:
+                    raise leased_key_error(key)
                 self.leases.detach(old_record[LEASE], key)
         revision, version = self._write_record(key, old_record, op.new, lease_id)
         return key_ops.CompareAndSwapResult(succeeded=True, mod_revision=revision, version=version, current=None)

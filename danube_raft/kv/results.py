@@ -16,9 +16,10 @@ from typing import Any, Final, TypeAlias
 from danube_raft import errors
 from danube_raft.kv import accounts, limits, users
 from danube_raft.kv.record import Record
-from danube_raft.wire.byte_key import ByteKey
+from danube_raft.wire.byte_key import AnyKey, ByteKey, key_bytes
 from danube_raft.wire.cluster_operations import RejectOp
 from danube_raft.wire.codec import WireArray
+from danube_raft.wire.key_operations import DeletePrefixOp
 from danube_raft.wire.limits import (
     LEVEL_2_MAX_READ_BYTES,
     LEVEL_2_MAX_READ_RECORDS,
@@ -48,7 +49,10 @@ ALARM_ACTIVE = "alarm"
 TOO_MANY_ALARMS = "too many alarms"
 LEASE_KEYS_DENIED = "lease keys"
 BEHIND_HORIZON = "horizon"
+LEASED_KEY = "leased key "
 """Rejection details. They are part of the replicated state and must never change."""
+MAX_DETAILS_KEY_BYTES = 128
+"""How much of the key follows LEASED_KEY. It is small, because the size of the state does not count details."""
 
 READ_LIMIT_MESSAGE = (
     f"a transaction may visit at most {MAX_READ_RECORDS} records and return at most {MAX_READ_BYTES} bytes "
@@ -113,6 +117,14 @@ def limit_error(rejection: RejectOp) -> errors.Rejected:
     return error_type(error_message(error_type.code, rejection.limit), rejection.limit)
 
 
+def leased_key_error(key: AnyKey) -> errors.Rejected:
+    """Return the error for a write that would make a key permanent without saying so."""
+    name = key_bytes(key)
+    if len(name) > MAX_DETAILS_KEY_BYTES:
+        name = name[:MAX_DETAILS_KEY_BYTES] + b"..."
+    return errors.InvalidArgument(details=LEASED_KEY + name.decode(errors="backslashreplace"))
+
+
 def tuple_fields_size_bytes(fields: WireArray, limit: int = MAX_INTEGER) -> int:
     """Return how much the tuples among a result's fields add to the size of the state, or 0 if there are none.
 
@@ -174,7 +186,27 @@ _LIMIT_UNITS_BY_CODE = {
 }
 
 
-def error_message(code: int, details: Any) -> str:
+def _describe_limit(code: int, limit: int, op_name: str) -> str:
+    if code == errors.TooManyOperations.code and op_name == DeletePrefixOp.declaration.name:
+        return (
+            f"nothing was deleted, because the prefix has more than the {limit} keys that one revision may delete "
+            "(delete_max_keys): to delete them in steps that readers can see, use atomic=False in Python, "
+            "delete_prefix_in_steps in Rust, or --in-steps on the command line"
+        )
+    return f"the request is over a node's limit of {limit} {_LIMIT_UNITS_BY_CODE[code]}"
+
+
+def _describe_problem(details: str) -> str:
+    if details.startswith(LEASED_KEY):
+        return (
+            f"nothing was written, because the key {details.removeprefix(LEASED_KEY)} would lose its lease or TTL: "
+            "name a lease or a TTL, or say whether to keep it, with keep_lease=True or False in Python and in a "
+            "transaction, .keep_lease(true) or (false) in Rust, or --keep-lease or --no-keep-lease on the command line"
+        )
+    return _MESSAGES_BY_DETAILS[details]
+
+
+def error_message(code: int, details: Any, op_name: str = "") -> str:
     """Return the client-facing message for a write that was rejected or whose outcome is unknown."""
     match code, details:
         case errors.Compacted.code, revision:
@@ -182,11 +214,11 @@ def error_message(code: int, details: Any) -> str:
         case errors.FutureRevision.code, revision:
             return f"the store is at revision {revision}"
         case errors.RequestTooLarge.code | errors.TooManyOperations.code, int(limit):
-            return f"the request is over a node's limit of {limit} {_LIMIT_UNITS_BY_CODE[code]}"
+            return _describe_limit(code, limit, op_name)
         case errors.InvalidArgument.code, int(remaining_ids):
             return f"the counter has {remaining_ids} IDs left"
         case errors.InvalidArgument.code | errors.LeaseNotFound.code | errors.Timeout.code, str(problem):
-            return _MESSAGES_BY_DETAILS[problem]
+            return _describe_problem(problem)
         case errors.NoSpace.code | errors.Rejected.code, "alarm":
             alarm = "NOSPACE" if code == errors.NoSpace.code else "CORRUPT"
             return f"the write was rejected because the alarm {alarm} is active; `etcdctl alarm disarm` clears it"

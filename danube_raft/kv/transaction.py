@@ -26,14 +26,14 @@ from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.lock_index import LockIndex
 from danube_raft.kv.record import WIRE_OVERHEAD_BYTES, Record, next_version, wire_bytes, without_value
 from danube_raft.kv.reserved import client_view, reserved_keys_for_level
-from danube_raft.kv.results import KEY_IS_NOT_A_COUNTER, NO_SUCH_KEY, READ_LIMIT_MESSAGE, RESERVED_KEY
+from danube_raft.kv.results import KEY_IS_NOT_A_COUNTER, NO_SUCH_KEY, READ_LIMIT_MESSAGE, RESERVED_KEY, leased_key_error
 from danube_raft.kv.spans import Span, contains, intersect, prefix_span
 from danube_raft.wire import features
 from danube_raft.wire import key_operations as key_ops
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, prefix_end, prefix_range
 from danube_raft.wire.codec import WireArray
-from danube_raft.wire.declarations import Handlers, RemovedResult
+from danube_raft.wire.declarations import OMITTED, Handlers, RemovedResult
 from danube_raft.wire.limits import (
     DEFAULT_MAX_REQUEST_BYTES,
     DEFAULT_MAX_TXN_STEPS,
@@ -62,6 +62,7 @@ from danube_raft.wire.transactions import (
     RELATIONS,
     STEP_NAME,
     Branch,
+    DeletePrefixStep,
     DeleteRangeResult,
     DeleteRangeStep,
     GetStep,
@@ -300,7 +301,7 @@ class TxnDraft:
     def _put(self, step: PutStep) -> key_ops.PutOpResult:
         key = step.key
         value = step.value
-        lease = step.lease
+        lease = step.lease or 0
         self._check_not_reserved(key)
         if lease and not step.keep_lease:
             self.leased_puts.append((key, lease))
@@ -315,6 +316,9 @@ class TxnDraft:
                 lease = current_record[LEASE]
 
         old_record, record = self._write(key, value, lease)
+        drops_lease_unasked = step.lease is OMITTED and old_record is not None and old_record[LEASE] != lease
+        if drops_lease_unasked and self._feature_level >= features.LEASE_PROTECTION:
+            raise leased_key_error(key)
         previous_record = self._prepare_record_for_result(old_record) if step.prev and old_record is not None else None
         return key_ops.PutOpResult(self._revision, record[VERSION], previous_record)
 
@@ -330,8 +334,8 @@ class TxnDraft:
         previous_record = self._prepare_record_for_result(old_record) if step.prev else None
         return key_ops.DeleteResult(removed_count=1, previous=previous_record)
 
-    @key_ops.DeletePrefixOp.handler(_handlers)
-    def _delete_prefix(self, step: key_ops.DeletePrefixOp) -> RemovedResult:
+    @DeletePrefixStep.handler(_handlers)
+    def _delete_prefix(self, step: DeletePrefixStep) -> RemovedResult:
         return RemovedResult(self._delete_span(prefix_range(step.prefix)))
 
     @DeleteRangeStep.handler(_handlers)

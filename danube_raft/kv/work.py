@@ -125,7 +125,7 @@ def _estimate_txn(machine: ReplicatedState, txn: TxnOp) -> int:
             if step.start is None or step.end != next_key(step.start):
                 read_work += _estimate_range(machine, step, put_count, deleted_key_count)
                 read_work += READ_COST_PER_DELETED_SPAN * deleted_span_count if step.total else 0
-        elif isinstance(step, key_ops.DeletePrefixOp):
+        elif isinstance(step, key_ops.PrefixDelete):
             deleted_span_count += 1
             deleted_key_count += history.count(*prefix_range(step.prefix))
         elif isinstance(step, DeleteRangeStep):
@@ -233,7 +233,7 @@ def estimate_visited_records(history: History, txn: TxnOp) -> int | None:
                     # A total has to count the keys in each span that an earlier step has deleted.
                     counting_cost = READ_COST_PER_DELETED_SPAN * deleted_span_count if step.total else 0
                     record_estimates.append(_estimate_range_read_cost(history, step) + counting_cost)
-            elif isinstance(step, (DeleteRangeStep, key_ops.DeletePrefixOp)):
+            elif isinstance(step, (DeleteRangeStep, key_ops.PrefixDelete)):
                 if deleted_span_count:
                     record_estimates.append(READ_COST_PER_DELETED_SPAN)
                 deleted_span_count += 1

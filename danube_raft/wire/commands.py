@@ -3,7 +3,8 @@
     payload   the commands of a batch, as one MessagePack array. From feature level 8 on, it also contains senders
     sender    the bytes "HOST USER" for the audit records. They apply to the commands up to the next sender
     command   [operation, session, serial, low water, arguments…]; without a serial, serial and low water are 0.
-              Arguments added after feature level 1 are omitted if they have their default values
+              Arguments added after feature level 1 are omitted if they have their default values.
+              From feature level 10 on, so is an argument that is OMITTED
     session   the client ID, or 0. If the sender used a user's access key: [public key, client ID or 0]
     low water a serial. From feature level 7 on, if the request has `min_revision`: [serial or nil, seen revision].
               A request without `low_water` is exempt from the horizon (`kv/expired_sessions.py`), because the simple
@@ -29,7 +30,8 @@ from typing import Any, Final, TypeAlias
 from danube_raft.errors import Rejected
 from danube_raft.wire import client, codec, features
 from danube_raft.wire.codec import WireArray
-from danube_raft.wire.declarations import INTERNAL, WRITE, Operation
+from danube_raft.wire.declarations import INTERNAL, OMITTED, WRITE, Operation
+from danube_raft.wire.key_operations import CompareAndSwapOp, PutOp
 from danube_raft.wire.limits import MAX_INTEGER
 from danube_raft.wire.operations import OPERATIONS
 
@@ -73,6 +75,8 @@ _WRITE_DECLARATIONS = {
 _WRITES_WITH_OMITTABLE_ARGUMENTS = {
     name: declaration for name, declaration in _WRITE_DECLARATIONS.items() if declaration.added_arguments
 }
+_PERMANENT_KEY_ARGUMENTS = {PutOp.declaration.name: 0, CompareAndSwapOp.declaration.name: None}
+"""What replaces an OMITTED argument below `features.LEASE_PROTECTION`, because older replicas require the argument."""
 
 
 def to_authenticated_command(request: client.Request, public_key: str, feature_level: int = features.BASE) -> Command:
@@ -88,6 +92,10 @@ def to_command(request: client.Request, feature_level: int = features.BASE) -> C
     arguments = request[client.ARGS :]
     if name in _WRITES_WITH_OMITTABLE_ARGUMENTS:
         arguments = _WRITE_DECLARATIONS[name].omit_defaults(arguments)
+    elif request[-1] is OMITTED:
+        arguments = arguments[:-1]
+        if feature_level < features.LEASE_PROTECTION:
+            arguments += (_PERMANENT_KEY_ARGUMENTS[name],)
 
     client_id = request[client.CLIENT_ID]
     serial = request[client.SERIAL]
@@ -156,7 +164,7 @@ def _validate_item(command: Any) -> BatchItem | None:
         return None
 
     omitted_argument_count = ARGUMENTS + declaration.max_arguments - len(command)
-    if omitted_argument_count and not 0 < omitted_argument_count <= declaration.added_arguments:
+    if omitted_argument_count and not 0 < omitted_argument_count <= declaration.max_omitted_arguments:
         return None
 
     if type(low_water) is tuple and len(low_water) == 2:

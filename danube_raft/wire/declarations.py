@@ -19,6 +19,7 @@ Modules with declarations must not postpone the evaluation of annotations, becau
 
 from collections import namedtuple
 from collections.abc import Callable
+from enum import IntEnum
 from typing import (
     TYPE_CHECKING,
     Annotated,
@@ -49,6 +50,15 @@ INTERNAL = "internal"
 
 REQUIRED: Any = object()
 """The default of an argument that has none."""
+
+
+class _Omission(IntEnum):
+    OMITTED = 0
+
+
+OMITTED: Final[int] = _Omission.OMITTED
+"""The default of a last argument whose absence has its own meaning. No decoded value is this object, so test for it
+with `is`. Requests and commands leave the argument out."""
 
 ResultT = TypeVar("ResultT", bound=WireArray)
 HandlerOwnerT = TypeVar("HandlerOwnerT")
@@ -109,6 +119,8 @@ class Declaration:
         self.defaults = tuple([argument.default for argument in self.arguments])
         self.min_arguments = self.defaults.count(REQUIRED)
         self.max_arguments = len(self.defaults)
+        self.max_omitted_arguments = self.added_arguments + sum([default is OMITTED for default in self.defaults])
+        """The number of trailing arguments that a command may lack."""
 
     @property
     def result_description(self) -> str:
@@ -213,11 +225,11 @@ class Operation(tuple[object, ...], Generic[ResultT]):
     def to_wire(self, min_count: int | None = None) -> WireArray:
         """The arguments to send. Trailing arguments that have their defaults are omitted, down to `min_count`.
 
-        Without `min_count`, only the arguments that older nodes would reject are omitted.
+        Without `min_count`, only the arguments that are OMITTED or that older nodes would reject are omitted.
         """
         declaration = self.declaration
         if min_count is None and not declaration.added_arguments:
-            return tuple(self)
+            return self[:-1] if self and self[-1] is OMITTED else tuple(self)
         return declaration.omit_defaults(self, min_count)
 
     def to_step(self, min_count: int | None = None) -> WireStep:

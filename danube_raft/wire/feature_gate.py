@@ -20,7 +20,7 @@ from danube_raft.wire.byte_key import AnyKey, ByteKey, has_prefix, key_size
 from danube_raft.wire.client import LARGE_REQUEST_BELOW_LEVEL, Request, parse_operation
 from danube_raft.wire.cluster_operations import QuotaSetOp
 from danube_raft.wire.declarations import Operation
-from danube_raft.wire.key_operations import CompactOp, CompareAndSwapOp, DeleteOp, DeletePrefixOp, PutOp, PutWithTtlOp
+from danube_raft.wire.key_operations import CompactOp, CompareAndSwapOp, DeleteOp, PrefixDelete, PutOp, PutWithTtlOp
 from danube_raft.wire.lease_operations import LeaseGrantOp, LeaseTimeToLiveOp, LockOp
 from danube_raft.wire.transactions import (
     SHORT_CONDITION_LENGTH,
@@ -99,7 +99,7 @@ def _find_formerly_reserved_keys(op: Operation[Any]) -> Iterator[str]:
     key: AnyKey = ""
     if isinstance(op, PutOp | PutWithTtlOp | DeleteOp | CompareAndSwapOp):
         key = op.key
-    elif isinstance(op, DeletePrefixOp):
+    elif isinstance(op, PrefixDelete):
         key = op.prefix
     elif isinstance(op, LockOp):
         key = op.name + "/"
@@ -125,7 +125,7 @@ def _find_etcd_transactions(op: Operation[Any]) -> Iterator[str]:
 
         steps = list(map(parse_step, branch))
         keys = [step.key for step in steps if isinstance(step, DeleteOp)]
-        prefixes = tuple(sorted([step.prefix for step in steps if isinstance(step, DeletePrefixOp)]))
+        prefixes = tuple(sorted([step.prefix for step in steps if isinstance(step, PrefixDelete)]))
         if len(set(keys)) < len(keys) or any(has_prefix(key, prefixes) for key in keys):
             yield "a transaction that deletes the same key twice"
         if any(has_prefix(next_prefix, prefix) for prefix, next_prefix in pairwise(prefixes)):

@@ -101,3 +101,7 @@ EXPIRING_TOKENS: Final = 10
 """By default, every member issues tokens that carry an expiry (`node/kv_server/clients/tokens.py`)."""
 PUTS_KEEP_TTL: Final = 10
 """A put may name the private lease of its own key, and then keeps the key's TTL (`kv/lease_access.py`)."""
+LEASE_PROTECTION: Final = 10
+"""A put or swap whose lease or TTL is OMITTED is rejected if its key has a lease, and commands omit that argument."""
+ATOMIC_PREFIX_DELETES: Final = 10
+"""No node splits a `delete_prefix` unasked, and all accept `in_steps` (`node/kv_server/cleanup/deletes.py`)."""

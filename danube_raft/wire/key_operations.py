@@ -8,6 +8,7 @@ from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import (
     EMPTY_PREFIX,
+    OMITTED,
     READ,
     UNBOUNDED,
     WRITE,
@@ -46,7 +47,8 @@ class PutOp(Operation[PutOpResult], name="put", kind=WRITE, writes_data=True):
     key: KeyArg
     value: BytesArg
     prev: BoolArg = False
-    lease: LeaseOrZeroArg = 0
+    lease: LeaseOrZeroArg = OMITTED
+    """0 makes the key permanent. If the argument is omitted, a key that has a lease rejects the write."""
 
     def required_permissions(self) -> RequiredPermissions:
         return permissions.write_key(self.key, reveals_value=self.prev)
@@ -93,13 +95,20 @@ class DeleteOp(Operation[DeleteResult], name="delete", kind=WRITE, writes_data=T
         return permissions.write_key(self.key, reveals_value=self.prev)
 
 
-class DeletePrefixOp(Operation[RemovedResult], name="delete_prefix", kind=WRITE, writes_data=True, needs_space=False):
-    """Delete all keys with a prefix, which must not be empty. Result: number removed."""
+class PrefixDelete(Operation[RemovedResult], kind=WRITE, writes_data=True, needs_space=False):
+    """A delete of all keys with a prefix, as an operation or as a step."""
 
     prefix: KeyArg
 
     def required_permissions(self) -> RequiredPermissions:
         return (RequiredPermission(permissions.WRITE, self.prefix, is_prefix=True),)
+
+
+class DeletePrefixOp(PrefixDelete, name="delete_prefix", added_arguments=1):
+    """Delete all keys with a prefix, which must not be empty. Result: number removed."""
+
+    in_steps: BoolArg = False
+    """Allow several revisions. It instructs the receiving node, and never enters the log (`cleanup/deletes.py`)."""
 
 
 class CompareAndSwapResult(NamedTuple):
@@ -120,7 +129,8 @@ class CompareAndSwapOp(Operation[CompareAndSwapResult], name="compare_and_swap",
     key: KeyArg
     expected: Annotated[bytes | int | None, arguments.check_cas_expectation]
     new: BytesArg
-    ttl_ms: OptionalPositiveArg = None
+    ttl_ms: OptionalPositiveArg = OMITTED
+    """None makes the key permanent. If the argument is omitted, a key that has a lease rejects the write."""
 
     def required_permissions(self) -> RequiredPermissions:
         return permissions.write_key(self.key, reveals_value=True)

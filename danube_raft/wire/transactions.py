@@ -50,7 +50,7 @@ from danube_raft.wire.declarations import (
     PrefixArg,
     WireStep,
 )
-from danube_raft.wire.key_operations import AllocateIdOp, DeleteOp, DeletePrefixOp, GetResult, PutOp
+from danube_raft.wire.key_operations import AllocateIdOp, DeleteOp, GetResult, PrefixDelete, PutOp
 from danube_raft.wire.limits import DEFAULT_MAX_TXN_STEPS, MAX_NESTED_TXN_STEPS, MAX_TXN_DEPTH, MAX_TXN_STEPS
 from danube_raft.wire.permissions import RequiredPermission, RequiredPermissions
 from danube_raft.wire.records import WireRecord
@@ -146,10 +146,17 @@ def parse_condition(condition: WireCondition) -> Comparison:
 
 
 class PutStep(PutOp, name="put"):
-    """Store a value, or keep the current value or lease of a key that exists."""
+    """Store a value, or keep the current value or lease of a key that exists.
+
+    If the flags are sent, so is `lease`, and an OMITTED lease becomes 0.
+    """
 
     keep_value: BoolArg = False
     keep_lease: BoolArg = False
+
+
+class DeletePrefixStep(PrefixDelete, name="delete_prefix"):
+    """Delete all keys with a prefix, however many they are."""
 
 
 class DeleteRangeResult(NamedTuple):
@@ -217,7 +224,7 @@ class RangeStep(Operation[RangeStepResult], name="range", kind=READ, added_argum
 
 STEPS: dict[str, Declaration] = {
     step.declaration.name: step.declaration
-    for step in (PutStep, DeleteOp, DeletePrefixOp, DeleteRangeStep, AllocateIdOp, GetStep, RangeStep)
+    for step in (PutStep, DeleteOp, DeletePrefixStep, DeleteRangeStep, AllocateIdOp, GetStep, RangeStep)
 }
 """All steps except the nested transaction, by name."""
 SINGLE_KEY_STEPS = frozenset(step.declaration.name for step in (PutStep, DeleteOp, AllocateIdOp, GetStep))
@@ -418,7 +425,7 @@ class _WriteSet:
                 self.counters.append(key_bytes(step.counter))
             elif isinstance(step, DeleteOp):
                 self._add_delete(step.key, next_key(step.key))
-            elif isinstance(step, DeletePrefixOp):
+            elif isinstance(step, DeletePrefixStep):
                 self._add_delete(*prefix_range(step.prefix))
             elif isinstance(step, DeleteRangeStep):
                 self._add_delete(step.start, step.end)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from danube_raft.wire.declarations import INTERNAL, REQUIRED, Argument
+from danube_raft.wire.declarations import INTERNAL, OMITTED, REQUIRED, Argument
 from danube_raft.wire.operations import OPERATIONS
 
 _TABLE = re.compile(r"(?<=<!-- operations -->\n).*?(?=\n<!-- /operations -->)", re.DOTALL)
@@ -24,6 +24,8 @@ def operations_table() -> str:
 def _format_argument(argument: Argument) -> str:
     if argument.default is REQUIRED:
         return argument.name
+    if argument.default is OMITTED:
+        return f"[{argument.name}]"
     return f"{argument.name}={argument.default if type(argument.default) is int else _DEFAULTS[argument.default]}"
 
 

@@ -132,7 +132,7 @@ class DeleteBenchmark:
         """
         nodes = self._cluster.nodes
         with ThreadPoolExecutor(1) as executor:
-            delete_future = executor.submit(self.store.delete_prefix, PREFIX)
+            delete_future = executor.submit(self.store.delete_prefix, PREFIX, atomic=False)
             with self._cluster.store(timeout_ms=TIMEOUT_MS) as store:
                 self._cluster.until(
                     lambda: store.count(PREFIX) <= key_count // 2, "half of the keys to be deleted", WAIT_LIMIT_S
@@ -148,7 +148,7 @@ class DeleteBenchmark:
             for node in nodes:
                 node.await_ready(WAIT_LIMIT_S)
             deleted_count = delete_future.result()
-        deleted_count += self.store.delete_prefix(PREFIX)
+        deleted_count += self.store.delete_prefix(PREFIX, atomic=False)
         self.check()
         if deleted_count != key_count:
             raise GuaranteeViolation(
@@ -200,7 +200,7 @@ def big_delete(directory: Path, scale: Scale) -> Iterator[Measurement]:
     with RealCluster(directory, log_level="warning") as cluster, DeleteBenchmark(cluster, directory) as benchmark:
         store = benchmark.store
         yield from benchmark.fill(key_count)
-        yield from benchmark.delete("delete_prefix", key_count, lambda: store.delete_prefix(PREFIX))
+        yield from benchmark.delete("delete_prefix", key_count, lambda: store.delete_prefix(PREFIX, atomic=False))
         yield from benchmark.watcher_measurements()
         yield from benchmark.fill(key_count // 2)
         yield from benchmark.kill_while_deleting(key_count // 2)

@@ -125,7 +125,7 @@ def _measure_events(nodes: LargeStore, shape: Shape, scale: Scale, selection: Se
 def _measure_delete(nodes: LargeStore, shape: Shape, scale: Scale) -> str:
     size_before = _describe_size(nodes)
     for folder in range(0, shape.keys // FOLDER_KEYS, 2):
-        nodes.store.delete_prefix(folder_name(folder))
+        nodes.store.delete_prefix(folder_name(folder), atomic=False)
     nodes.put([0])  # A compaction retains the newest revision.
     nodes.compact()
     hold_for(RELEASE_S * scale.share)
@@ -174,7 +174,7 @@ def _fill_and_run_events(nodes: LargeStore, shape: Shape, selection: Selection) 
     room_bytes = 1.5 * LIMITED_HISTORY_BYTES
     kept_folder_count = int(folder_count * (1 - room_bytes / bulk_status["state_memory_bytes"]))
     for folder in range(kept_folder_count, folder_count + 1):
-        nodes.store.delete_prefix(folder_name(folder))
+        nodes.store.delete_prefix(folder_name(folder), atomic=False)
     nodes.compact()
     nodes.wait_until(lambda: not nodes.status()["low_memory"], "the node to accept writes again")
     keys = kept_folder_count * FOLDER_KEYS

@@ -166,7 +166,7 @@ def test_invalid_command_does_not_affect_rest_of_batch(store):
     """Apply never raises an exception, and every replica gets the same result."""
     valid = command("put", "/a", b"1")
     invalid = (
-        valid[:-1],
+        valid[:-2],
         (*valid, 1),
         (*valid[:4], 7, *valid[5:]),
         ("get", *valid[1:]),

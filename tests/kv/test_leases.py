@@ -59,9 +59,9 @@ def test_write_without_ttl_clears_ttl_of_key(store, write):
     """A TTL index that kept the old deadline would delete the key after it was recreated."""
     store.execute("put_with_ttl", "/t", b"1", 100)
     if write == "put":
-        store.execute("put", "/t", b"1")
+        store.execute("put", "/t", b"1", False, 0)
     elif write == "cas":
-        store.execute("compare_and_swap", "/t", b"1", b"2")
+        store.execute("compare_and_swap", "/t", b"1", b"2", None)
     else:
         store.execute(write, "/t")
         store.execute("put", "/t", b"1")

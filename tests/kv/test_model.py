@@ -83,6 +83,7 @@ def writes_no_key_twice(steps):
 
 WRITES = st.one_of(
     st.tuples(st.just("put"), KEYS, VALUES, st.just(False), st.just(0) | LEASES),
+    st.tuples(st.just("put"), KEYS, VALUES),
     st.tuples(st.just("delete"), KEYS),
     st.tuples(st.just("delete_prefix"), DELETE_PREFIXES),
     st.tuples(st.just("allocate_id"), COUNTERS, st.integers(1, 5)),
@@ -137,6 +138,7 @@ COMMANDS = st.one_of(
     st.tuples(st.just("put_with_ttl"), KEYS, VALUES, TTLS),
     st.tuples(st.just("put_with_ttl"), KEYS, st.just(b"1"), TTLS),
     st.tuples(st.just("compare_and_swap"), KEYS, st.none() | VALUES | st.integers(1, 12), VALUES, st.none() | TTLS),
+    st.tuples(st.just("compare_and_swap"), KEYS, VALUES, VALUES),
 )  # fmt: skip
 
 
@@ -229,9 +231,17 @@ class Model:
             return int(lease)
         return self.new_lease(ttl, private=True)
 
+    def no_lease(self, key):
+        """Return the lease of a write that says nothing about it, provided that the key has none."""
+        if key in self.live and self.live[key][4]:
+            raise InvalidArgument(details="leased key " + key_bytes(key).decode(errors="backslashreplace"))
+        return 0
+
     # ---------------------------------------------------------------- the commands, by their names
 
-    def put(self, key, value, _prev, lease):
+    def put(self, key, value, _prev=False, lease=None):
+        if lease is None:
+            lease = self.no_lease(key)
         if lease:
             self.attachable_lease(lease, self.live[key][4] if key in self.live else 0)
         return (*self.write(key, value, lease), None)
@@ -264,10 +274,12 @@ class Model:
         self.write("/counters/" + name, b"%d" % (last + count))
         return (last + 1,)
 
-    def compare_and_swap(self, key, expected, new, ttl):
+    def compare_and_swap(self, key, expected, new, ttl="omitted"):
         old = self.live.get(key)
         actual = None if old is None else old[0] if isinstance(expected, bytes) else old[2]
         if actual == expected:
+            if ttl == "omitted":
+                return (True, *self.write(key, new, self.no_lease(key)), None)
             return (True, *self.write(key, new, 0 if ttl is None else self.ensure_private_lease(key, ttl)), None)
         return (False, 0, 0, None) if old is None else (False, old[2], old[3], self.record(key))
 
@@ -287,8 +299,10 @@ class Model:
             [steps.get(op, getattr(self, op))(*args) for op, *args in (then if succeeded else else_steps)]
         )
 
-    def put_step(self, key, value, _prev, lease, keep_value=False, keep_lease=False):
+    def put_step(self, key, value, _prev=False, lease=None, keep_value=False, keep_lease=False):
         """A put in a transaction."""
+        if lease is None:
+            lease = self.no_lease(key)
         if keep_value or keep_lease:
             if key not in self.live:
                 raise InvalidArgument(details=NO_SUCH_KEY)

@@ -178,7 +178,7 @@ def test_malformed_txn_is_rejected(arguments, error):
 
 def test_txn_attaches_and_detaches_leases(store):
     store.execute("put_with_ttl", "/ttl", b"", 50)
-    store.execute("txn", (), (("put", "/a", b"", False, 1), ("put", "/ttl", b"")))
+    store.execute("txn", (), (("put", "/a", b"", False, 1), ("put", "/ttl", b"", False, 0)))
     assert len(store.machine.leases) == 1
     assert store.execute("lease_revoke", 1) == (2,)
     assert (store.value("/a"), store.value("/b"), store.value("/ttl")) == (None, None, b"")

@@ -189,7 +189,8 @@ class AsyncStoreApplication:
             for key_number in range(key_count):
                 await self._store.put(f"{prefix}{key_number}", key_number)
             await self._loop.sleep_virtual_time(self._rng.expovariate(1 / MEAN_THINK_TIME_S))
-            deleted_count = await self._store.delete_prefix(prefix)
+            # The client tries an atomic delete first, so the count also shows that its rejection deleted nothing.
+            deleted_count = await self._store.delete_prefix(prefix, atomic=False)
             if deleted_count != key_count:
                 raise Violation(f"{deleted_count} of {key_count} keys below {prefix} were deleted")
             self.counts["large_deletes"] += 1

@@ -226,10 +226,16 @@ class Workload:
             client.invoke("delete", (key,), None, timeout_ms)
             return
         self._cleared_ttl_args_by_client[client.number] = ttl_args
-        if random_fraction < 0.6:
-            client.invoke("put", (key, self.unique_value(client)), None, timeout_ms)
+        new_value = self.unique_value(client)
+        # The short forms do not say that the key becomes permanent, so feature level 10 rejects them.
+        if random_fraction < 0.55:
+            client.invoke("put", (key, new_value, False, 0), None, timeout_ms)
+        elif random_fraction < 0.6:
+            client.invoke("put", (key, new_value), None, timeout_ms)
+        elif random_fraction < 0.95:
+            client.invoke("compare_and_swap", (key, value, new_value, None), None, timeout_ms)
         else:
-            client.invoke("compare_and_swap", (key, value, self.unique_value(client)), None, timeout_ms)
+            client.invoke("compare_and_swap", (key, value, new_value), None, timeout_ms)
 
     def _send_cleared_ttl_key_request(self, client, timeout_ms):
         """Read the key whose TTL was cleared, grant it a TTL again, or delete it."""

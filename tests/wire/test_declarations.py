@@ -11,7 +11,7 @@ from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import encode
 from danube_raft.kv.transaction import TxnDraft
 from danube_raft.wire import client, codec
-from danube_raft.wire.declarations import INTERNAL, WRITE, EmptyResult, Operation
+from danube_raft.wire.declarations import INTERNAL, OMITTED, WRITE, EmptyResult, Operation
 from danube_raft.wire.key_operations import DeleteOp, PutOp, RangeOp
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.transactions import STEPS, TXN, PutStep, TxnOp, parse_step
@@ -61,7 +61,8 @@ def test_plain_operation_has_the_arguments_of_its_first_release(category, declar
         for name in [name for name in unchecked if f"{category} {name}" in items]:
             declaration = unchecked.pop(name)
             released_count = sum(item.startswith(f"{category} {name}(") for item in items)
-            sent_count = len(declaration.parse(declaration.defaults).to_wire())
+            values = tuple(0 if default is OMITTED else default for default in declaration.defaults)
+            sent_count = len(declaration.parse(values).to_wire())
             if sent_count != released_count:
                 problems.append(
                     f"{name} is sent with {sent_count} arguments, but has {released_count} in {directory.name}: "
@@ -115,7 +116,8 @@ def test_positional_wire_arguments_are_parsed_into_named_fields():
 def test_encoding_omits_later_added_arguments_that_have_default_values():
     assert RangeOp("/p").to_wire() == ("/p", None, None, None, False, False, False, None, None)
     assert RangeOp("/p", watchable=True).to_wire()[-2:] == (False, True)
-    assert PutOp("/a", b"v").to_wire() == ("/a", b"v", False, 0)
+    assert PutOp("/a", b"v", lease=0).to_wire() == ("/a", b"v", False, 0)
+    assert PutOp("/a", b"v").to_wire() == ("/a", b"v", False)
     assert PutOp("/a", b"v").to_wire(3) == ("/a", b"v", False)
     assert PutOp("/a", b"v", prev=0).to_wire(0) == ("/a", b"v", 0), "an invalid value must reach validation"
     assert type(PutOp("/a", b"v").to_wire()) is tuple

@@ -71,6 +71,7 @@ from danube_raft.errors import (
     PermissionDenied,
     ProtocolVersion,
     Rejected,
+    TooManyOperations,
     Uncertain,
 )
 from danube_raft.wire.audit_operations import AuditOp, RevisionsBeforeOp
@@ -353,6 +354,7 @@ class AsyncMetadataStore(AsyncStoreBase):
         *,
         prev: bool = False,
         lease: SupportsIndex = 0,
+        keep_lease: bool | None = None,
     ) -> PutResult:
         """Set the value of a key.
 
@@ -361,16 +363,18 @@ class AsyncMetadataStore(AsyncStoreBase):
             value: The value, which the client's codec encodes.
             option: `MetaOptions.WITH_PREV_KEY` is equivalent to `prev=True`.
             prev: Return the previous record in `PutResult.previous`.
-            lease: A lease or lease ID. The key is deleted when the lease expires or is revoked. Without a lease, the
-                key becomes permanent, even if it had a lease or TTL before.
+            lease: A lease or lease ID. The key is deleted when the lease expires or is revoked.
+            keep_lease: True keeps the key's lease or TTL, if it has one. The key must then exist, so that an expired
+                key does not return as a permanent one. False makes the key permanent.
 
         Returns:
             The revision of the write and the new version of the key.
 
         Raises:
+            InvalidArgument: The key has a lease or TTL, and neither `lease` nor `keep_lease` was given.
             LeaseNotFound: The lease does not exist.
         """
-        return await self._send(operation.put(self._codec, key, value, option, prev, lease))
+        return await self._send(operation.put(self._codec, key, value, option, prev, lease, keep_lease))
 
     async def put_with_ttl(self, key: str | bytes, value: Any, ttl_ms: int, *, prev: bool = False) -> PutResult:
         """Set the value of a key that expires unless it is written again.
@@ -392,19 +396,37 @@ class AsyncMetadataStore(AsyncStoreBase):
         """Delete a key, and return the number of deleted keys (0 or 1)."""
         return await self._send(build_request(DeleteOp(key=key), lambda result: result.removed_count, min_args=1))
 
-    async def delete_prefix(self, prefix: str | bytes) -> int:
+    async def delete_prefix(self, prefix: str | bytes, *, atomic: bool = True) -> int:
         """Delete all keys that start with `prefix`, and return the number of deleted keys.
 
-        Up to `delete_max_keys` keys (a node setting) are deleted in a single revision. Deleting millions of keys can
-        take a minute, so the timeout restarts whenever the node reports progress.
+        Args:
+            prefix: The prefix of the keys.
+            atomic: With False, more than `delete_max_keys` keys (a node setting) are deleted in several revisions,
+                which readers can see. That can take a minute, so the timeout restarts whenever the node reports
+                progress.
 
         Raises:
             KeyEmpty: The prefix is empty.
+            TooManyOperations: The delete is atomic and has more than `delete_max_keys` keys. Nothing was deleted.
         """
-        return await self._send(build_request(DeletePrefixOp(prefix=prefix), lambda result: result.removed_count))
+        op = DeletePrefixOp(prefix=prefix)
+        try:
+            return await self._send(build_request(op, lambda result: result.removed_count))
+        except TooManyOperations:
+            if atomic:
+                raise
+        # Older nodes reject `in_steps`. After this error, the cluster has none.
+        return await self._send(build_request(op._replace(in_steps=True), lambda result: result.removed_count))
 
     async def compare_and_swap(
-        self, key: str | bytes, expected: Any, new: Any, *, ttl_ms: int | None = None, lease: SupportsIndex = 0
+        self,
+        key: str | bytes,
+        expected: Any,
+        new: Any,
+        *,
+        ttl_ms: int | None = None,
+        lease: SupportsIndex = 0,
+        keep_lease: bool | None = None,
     ) -> SwapResult:
         """Atomically set the value of a key if its current state matches `expected`.
 
@@ -417,14 +439,17 @@ class AsyncMetadataStore(AsyncStoreBase):
                 be `n`.
             new: The new value.
             ttl_ms: Time to live of the key in milliseconds.
-            lease: A lease or lease ID to attach the key to, instead of `ttl_ms`. Without either, the key becomes
-                permanent.
+            lease: A lease or lease ID to attach the key to, instead of `ttl_ms`.
+            keep_lease: Whether to keep the key's lease or TTL, as in `put`.
 
         Returns:
             A result that is true if the new value was stored, and otherwise contains the current record.
+
+        Raises:
+            InvalidArgument: The key matches and has a lease or TTL, and none of the last three arguments was given.
         """
         return await self._run_request_sequence(
-            comparison.compare_and_swap(self._codec, key, expected, new, ttl_ms, lease)
+            comparison.compare_and_swap(self._codec, key, expected, new, ttl_ms, lease, keep_lease)
         )
 
     async def allocate_monotonic_id(self, counter: str, count: int = 1) -> int:
@@ -491,6 +516,7 @@ class AsyncMetadataStore(AsyncStoreBase):
         items: Mapping[Any, Any] | AsyncItems[tuple[str | bytes, Any]],
         *,
         lease: SupportsIndex = 0,
+        keep_lease: bool | None = None,
         on_result: Callable[[Any, PutResult], object] | None = None,
         on_error: Callable[[Any, DanubeRaftError], object] | None = None,
         on_incomplete: Callable[[Incomplete], object] | None = None,
@@ -504,6 +530,7 @@ class AsyncMetadataStore(AsyncStoreBase):
         Args:
             items: A mapping, or an iterable of `(key, value)` pairs of any length.
             lease: A lease or lease ID to attach all keys to.
+            keep_lease: Whether to keep the lease or TTL of each key, as in `put`.
             on_result: Called as `on_result(item, result)` for each successful put.
             on_error: Called as `on_error(item, error)` for each failed put, after which the call continues. Without it,
                 the first failure stops the call once the puts in flight have completed.
@@ -519,7 +546,7 @@ class AsyncMetadataStore(AsyncStoreBase):
                 unavailable before the first put, the underlying error is raised instead.
         """
         pairs = items.items() if isinstance(items, Mapping) else items
-        backlog = BulkBacklog(partial(pipeline.prepare_put, self._codec, lease_id(lease)))
+        backlog = BulkBacklog(partial(pipeline.prepare_put, self._codec, lease_id(lease), keep_lease))
         return await self._write_many(pairs, backlog, on_result, on_error, on_incomplete)
 
     async def txn_many(

@@ -19,10 +19,11 @@ from typing import Any, SupportsIndex, TypeVar
 from danube_raft.client.core import operation
 from danube_raft.client.core.operation import Request, build_request
 from danube_raft.client.record import Record, SwapResult, lease_id
-from danube_raft.client.transaction import Condition, Key, Nested, Outcome, Txn, when
+from danube_raft.client.transaction import Condition, Key, Nested, Outcome, Txn, check_lease_choice, when
 from danube_raft.client.value import RAW, Codec, are_equal, stores_json
 from danube_raft.errors import Compacted, InvalidArgument, Timeout
 from danube_raft.wire.client import validate_before_sending
+from danube_raft.wire.declarations import OMITTED
 from danube_raft.wire.key_operations import CompareAndSwapOp, RangeOp
 from danube_raft.wire.transactions import EMPTY, EXISTS, RELATIONS, TxnOp, TxnResult, WireCondition, parse_condition
 
@@ -39,22 +40,34 @@ def contention_error(timeout_ms: int) -> Timeout:
 
 
 def compare_and_swap(
-    codec: Codec, key: str | bytes, expected: Any, new: Any, ttl_ms: int | None, lease: SupportsIndex = 0
+    codec: Codec,
+    key: str | bytes,
+    expected: Any,
+    new: Any,
+    ttl_ms: int | None,
+    lease: SupportsIndex = 0,
+    keep_lease: bool | None = None,
 ) -> RequestSequence[SwapResult]:
     """Store `new` if the key is as expected."""
     op = CompareAndSwapOp(
-        key=key, expected=operation.encode_expected(codec, expected), new=codec.encode(new), ttl_ms=ttl_ms
+        key=key,
+        expected=operation.encode_expected(codec, expected),
+        new=codec.encode(new),
+        ttl_ms=OMITTED if ttl_ms is None and keep_lease is None else ttl_ms,
     )
-    lease_number = lease_id(lease)
-    if lease_number:
+    lease_number = lease_id(lease) if keep_lease is None else check_lease_choice(lease, keep_lease)
+    needs_txn = lease_number or keep_lease
+    if needs_txn:
         if ttl_ms is not None:
-            raise InvalidArgument("compare_and_swap takes ttl_ms or lease, not both")
+            raise InvalidArgument(
+                f"compare_and_swap takes ttl_ms or {'keep_lease=True' if keep_lease else 'lease'}, not both"
+            )
         validate_before_sending(op.declaration.name, op.to_wire())
 
     while True:
         result: SwapResult | None
-        if lease_number:
-            result, revision = yield _build_leased_swap(codec, op, lease_number)
+        if needs_txn:
+            result, revision = yield _build_leased_swap(codec, op, lease_number, keep_lease)
         else:
             result, revision = yield operation.compare_and_swap(codec, op)
 
@@ -75,8 +88,10 @@ def compare_and_swap(
         op = op._replace(expected=stored_bytes)
 
 
-def _build_leased_swap(codec: Codec, op: CompareAndSwapOp, lease: SupportsIndex) -> Request[SwapResult | None]:
-    """Express a swap as a transaction, which can attach a lease. Its result is None if a mismatch lacks its record."""
+def _build_leased_swap(
+    codec: Codec, op: CompareAndSwapOp, lease: int, keep_lease: bool | None
+) -> Request[SwapResult | None]:
+    """Express a swap as a transaction, to attach or keep a lease. Its result is None if a mismatch lacks its record."""
     key = Key(op.key)
     if op.expected is None:
         condition = key.is_absent()
@@ -84,7 +99,7 @@ def _build_leased_swap(codec: Codec, op: CompareAndSwapOp, lease: SupportsIndex)
         condition = Condition("value", op.key, op.expected)
     else:
         condition = Condition("mod_revision", op.key, op.expected)
-    put = key.put(op.new, lease=lease)
+    put = key.put(op.new, lease=lease, keep_lease=keep_lease)
     get = key.get()
     txn = when(condition).then(put).otherwise(get)
 

@@ -26,7 +26,7 @@ from danube_raft.client.record import (
     lease_id,
     with_waiter_codec,
 )
-from danube_raft.client.transaction import Outcome, Txn
+from danube_raft.client.transaction import Key, Outcome, Txn, check_lease_choice, when
 from danube_raft.client.value import JSON, Codec
 from danube_raft.errors import InvalidArgument, LeaseNotFound, ProtocolVersion, Rejected, Uncertain
 from danube_raft.wire import arguments, features
@@ -47,7 +47,7 @@ from danube_raft.wire.cluster_operations import (
     SnapshotTakeResult,
 )
 from danube_raft.wire.codec import WireArray, as_named_tuple, new_tuple
-from danube_raft.wire.declarations import Operation, ResultT
+from danube_raft.wire.declarations import OMITTED, Operation, ResultT
 from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.key_operations import (
     EMPTY_RANGE_READ,
@@ -161,13 +161,25 @@ def check_option(option: MetaOptions) -> None:
 
 
 def put(
-    codec: Codec, key: str | bytes, value: Any, option: MetaOptions, prev: bool, lease: SupportsIndex
+    codec: Codec,
+    key: str | bytes,
+    value: Any,
+    option: MetaOptions,
+    prev: bool,
+    lease: SupportsIndex,
+    keep_lease: bool | None = None,
 ) -> Request[PutResult]:
     """Store a value."""
     if option is not _NO_OPTION:
         check_option(option)
         prev = prev or option is MetaOptions.WITH_PREV_KEY
-    op = PutOp(key=key, value=codec.encode(value), prev=prev, lease=lease_id(lease))
+    if keep_lease:
+        # Only the step can keep a lease.
+        transaction = when().then(Key(key).put(value, lease=lease, prev=prev, keep_lease=keep_lease))
+        return build_request(transaction.to_wire(codec), lambda result: transaction.outcome(result, codec)[0])
+
+    lease = (lease_id(lease) or OMITTED) if keep_lease is None else check_lease_choice(lease, keep_lease)
+    op = PutOp(key=key, value=codec.encode(value), prev=prev, lease=lease)
     return new_tuple(Request, (op.declaration.name, op.to_wire(), lambda values: PutResult.of(values, codec)))
 
 

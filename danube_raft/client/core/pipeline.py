@@ -113,12 +113,12 @@ class Job:
         return True
 
 
-def prepare_put(codec: Codec, lease: int, job: Job) -> None:
+def prepare_put(codec: Codec, lease: int, keep_lease: bool | None, job: Job) -> None:
     """Prepare a job whose item is a (key, value) pair."""
     if not isinstance(job.item, tuple | list) or len(job.item) != 2:
         raise InvalidArgument("an item of put_many must be a (key, value) pair")
     key, value = job.item
-    job.request = operation.put(codec, key, value, MetaOptions.NONE, prev=False, lease=lease)
+    job.request = operation.put(codec, key, value, MetaOptions.NONE, prev=False, lease=lease, keep_lease=keep_lease)
     if isinstance(key, str):
         job.key = key.encode(errors="surrogatepass")
     elif isinstance(key, bytes):

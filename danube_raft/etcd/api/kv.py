@@ -397,7 +397,8 @@ def delete(request: Any) -> Procedure:
     elif not request.prev_kv and _is_prefix_range(request):
         # Without a quorum, this read fails promptly. The delete itself may take minutes.
         yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE)
-        reply = yield NodeRequest(DeletePrefixOp(prefix=request.key), timeout_ms=WAIT_UNTIL_CLIENT_DEADLINE)
+        delete_op = DeletePrefixOp(prefix=request.key, in_steps=True)
+        reply = yield NodeRequest(delete_op, timeout_ms=WAIT_UNTIL_CLIENT_DEADLINE)
         response.deleted = DeletePrefixOp.read_result(reply[REPLY_RESULT:]).removed_count
     else:
         return (yield from _delete_range(request))

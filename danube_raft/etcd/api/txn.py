@@ -120,7 +120,7 @@ def _translate_swap(request: Any) -> CompareAndSwapOp | None:
         read = failure[0].request_range
         if read.key != key or not _is_plain_get(read):
             return None
-    return CompareAndSwapOp(key, expected or None, put.value)
+    return CompareAndSwapOp(key, expected or None, put.value, ttl_ms=None)
 
 
 def _run_swap(swap: CompareAndSwapOp, reads_on_failure: bool) -> Procedure:

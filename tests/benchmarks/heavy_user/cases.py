@@ -212,7 +212,7 @@ NATIVE_CASES = (
     Case("txn-steps", lambda c: [native(*_build_native_puts(_name_tree_keys(c)))], caller_count=10),
     Case(
         "prefix-deletes",
-        lambda c: [*_fill_natively(c), native("delete_prefix", f"{c.own_key}/")],
+        lambda c: [*_fill_natively(c), native("delete_prefix", f"{c.own_key}/", True)],
         caller_count=2,
         differs_by_caller=True,
     ),

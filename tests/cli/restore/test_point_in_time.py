@@ -161,7 +161,7 @@ def test_displayed_times_select_their_revision(run, tmp_path, monkeypatch, caplo
     with embedded_node(tmp_path / "data", delete_max_keys=30) as node, MetadataStore(node.endpoint) as store:
         monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", node.endpoint)
         revision = max(store.put(f"/k/{number}", 1).revision for number in range(key_count))
-        store.delete_prefix("/k/")
+        store.delete_prefix("/k/", atomic=False)
         (line,) = until(lambda: [line for line in caplog.records if "large delete" in line.getMessage()], "the line")
         history = ("history", "/k/", "--prefix", "--deletes", "-o")
         assert select_revision(json.loads(logs.JsonFormatter("kv", 1).format(line))["time"]) == revision

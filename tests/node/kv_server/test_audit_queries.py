@@ -67,7 +67,7 @@ def test_no_user_is_recorded_as_the_admin_key(node):
 def test_each_chunk_of_a_large_delete_names_its_sender(node):
     for number in range(24):
         node.write("put", f"/big/{number}", b"v")
-    senders = write(node, "delete_prefix", "/big/", key=ADMIN, host="::1", client_id=5, serial=1)
+    senders = write(node, "delete_prefix", "/big/", True, key=ADMIN, host="::1", client_id=5, serial=1)
     assert senders == [("(admin)", "::1")] * 12
 
 

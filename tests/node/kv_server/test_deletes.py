@@ -1,28 +1,31 @@
 """A large delete lets other writes interleave, and returns the total count, whichever nodes have worked on it."""
 
+import random
 from collections import Counter
 from dataclasses import replace
 
 import pytest
 
 from danube_raft.config import Config
-from danube_raft.errors import LeaseNotFound, NoLeader, Timeout, Unauthenticated, Uncertain
+from danube_raft.errors import LeaseNotFound, NoLeader, Timeout, TooManyOperations, Unauthenticated, Uncertain
 from danube_raft.kv import limits
 from danube_raft.node.handler import CLIENTS, FromClient
 from danube_raft.node.kv_server.cleanup.deletes import CHUNK_SIZE_DIVISOR, MAX_QUEUE_BYPASS_KEYS, DeleteChunks
 from danube_raft.node.kv_server.cleanup.proposal_pacer import ProposalPacer
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request
-from danube_raft.wire.commands import NAME
+from danube_raft.wire.commands import ARGUMENTS, NAME
 from tests.support.kv.payloads import unpack_commands
 from tests.support.stepped.authenticated_kv import AuthenticatedKv
 from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 from tests.support.stepped.stepped_kv import batch
 from tests.support.stepped.stepped_node import CLUSTER_ID, ENVELOPE, SteppedNode
+from tests.support.suite.seeds import series
 
 CONFIG = replace(Config(), delete_max_keys=20)
 CHUNK_KEYS = 2
 KEY_COUNT = 90
+IN_STEPS = True
 
 
 def put_keys(node, count=KEY_COUNT, prefix="/many/", **header):
@@ -44,16 +47,16 @@ def node():
 
 def test_chunked_delete_spans_revisions_and_returns_total_key_count(node):
     put_keys(node)
-    assert node.call("delete_prefix", "/many/", client_id=7, serial=1)[::2] == (0, KEY_COUNT)
+    assert node.call("delete_prefix", "/many/", IN_STEPS, client_id=7, serial=1)[::2] == (0, KEY_COUNT)
     assert sum(deletes_by_revision(node).values()) == KEY_COUNT
     assert max(deletes_by_revision(node).values()) == CHUNK_KEYS
 
 
 def test_chunked_delete_without_session_returns_total_key_count(node):
     put_keys(node)
-    assert node.call("delete_prefix", "/many/")[::2] == (0, KEY_COUNT)
+    assert node.call("delete_prefix", "/many/", IN_STEPS)[::2] == (0, KEY_COUNT)
     put_keys(node, 30)
-    assert node.call("delete_prefix", "/many/")[::2] == (0, 30)
+    assert node.call("delete_prefix", "/many/", IN_STEPS)[::2] == (0, 30)
 
 
 def test_delete_within_key_limit_uses_one_revision(node):
@@ -64,7 +67,7 @@ def test_delete_within_key_limit_uses_one_revision(node):
 
 def test_other_writes_are_applied_between_chunks(node):
     put_keys(node)
-    request = node.send("delete_prefix", "/many/")
+    request = node.send("delete_prefix", "/many/", IN_STEPS)
     for _ in range(6):
         for name in node.handlers:
             node.step(name)
@@ -77,9 +80,9 @@ def test_other_writes_are_applied_between_chunks(node):
 def test_retried_chunked_delete_returns_same_key_count(node):
     """The first response was lost."""
     put_keys(node)
-    first = node.call("delete_prefix", "/many/", client_id=7, serial=1)
+    first = node.call("delete_prefix", "/many/", IN_STEPS, client_id=7, serial=1)
     put_keys(node, 50)
-    assert node.call("delete_prefix", "/many/", client_id=7, serial=1)[2:] == first[2:] == (KEY_COUNT,)
+    assert node.call("delete_prefix", "/many/", IN_STEPS, client_id=7, serial=1)[2:] == first[2:] == (KEY_COUNT,)
     assert len(node.machine.history.records) == 50, "keys written after the response remain"
 
 
@@ -88,10 +91,10 @@ def test_late_duplicate_of_chunked_delete_deletes_nothing(node, monkeypatch, max
     monkeypatch.setattr(limits, "MAX_EXPIRED_SESSIONS", max_expired_sessions)
     node.machine.set_feature_level(limits.FEATURE_LEVEL)
     header = {"client_id": 7, "serial": 1, "low_water": 1, "min_revision": (CLUSTER_ID, node.machine.revision)}
-    assert node.call("delete_prefix", "/many/", **header)[::2] == (0, 0)
+    assert node.call("delete_prefix", "/many/", IN_STEPS, **header)[::2] == (0, 0)
     node.machine.cluster_ms += limits.SESSION_IDLE_TIMEOUT_MS
     put_keys(node)
-    assert node.call("delete_prefix", "/many/", **header)[0] == error.code
+    assert node.call("delete_prefix", "/many/", IN_STEPS, **header)[0] == error.code
     assert deletes_by_revision(node) == {}
 
 
@@ -114,14 +117,14 @@ def test_late_duplicate_at_lagging_node_deletes_no_new_key(monkeypatch, pause_ms
     cluster.advance(500)
     header = {"client_id": 7, "serial": 1, "low_water": 1, "min_revision": (CLUSTER_ID, leader.machine.revision)}
     cluster.down.add(paused_node.node_id)
-    assert cluster.call(leader, "delete_prefix", "/many/", **header)[0] == 0
+    assert cluster.call(leader, "delete_prefix", "/many/", IN_STEPS, **header)[0] == 0
     cluster.advance(pause_ms)
     for key in keys:
         cluster.call(leader, "put", key, b"")
 
     cluster.down.clear()
     paused_node.now = cluster.now
-    request_id = paused_node.send("delete_prefix", "/many/", timeout_ms=5_000, **header)
+    request_id = paused_node.send("delete_prefix", "/many/", IN_STEPS, timeout_ms=5_000, **header)
     cluster.advance(6_000)
     assert leader.machine.history.records.keys() >= set(keys)
     (reply,) = paused_node.pop_replies(request_id)
@@ -173,7 +176,7 @@ def test_large_deletes_are_proposed_in_separate_batches():
 def test_chunked_delete_does_not_block_other_large_deletes(node):
     put_keys(node)
     put_keys(node, 15, "/other/")
-    first, second = node.send("delete_prefix", "/many/"), node.send("delete_prefix", "/other/")
+    first, second = node.send("delete_prefix", "/many/", IN_STEPS), node.send("delete_prefix", "/other/", IN_STEPS)
     while not (reply := node.pop_replies(second)):
         for name in node.handlers:
             node.step(name)
@@ -188,31 +191,31 @@ def test_large_delete_is_not_chunked_when_session_table_is_full(node, monkeypatc
     put_keys(node)
     node.call("put", "/x", b"", client_id=7, serial=1)
     monkeypatch.setattr(limits, "MAX_SESSIONS", 1)
-    assert node.call("delete_prefix", "/many/", client_id=7, serial=2)[::2] == (0, KEY_COUNT)
+    assert node.call("delete_prefix", "/many/", IN_STEPS, client_id=7, serial=2)[::2] == (0, KEY_COUNT)
     assert list(deletes_by_revision(node).values()) == [KEY_COUNT]
 
 
 def test_chunked_delete_count_is_correct_despite_session_id_collision(node):
     """A client could compute the ID of the chunks' session."""
     put_keys(node)
-    session = DeleteChunks(("delete_prefix", 7, 1, 1, "/many/"), b"").owner
+    session = DeleteChunks(("delete_prefix", 7, 1, 1, "/many/"), b"", allows_steps=True).owner
     node.call("put", "/x", b"", client_id=session, serial=1)
     node.call("txn", (), (("get", "/x"),), (), client_id=session, serial=2)
-    assert node.call("delete_prefix", "/many/", client_id=7, serial=1)[::2] == (0, KEY_COUNT)
+    assert node.call("delete_prefix", "/many/", IN_STEPS, client_id=7, serial=1)[::2] == (0, KEY_COUNT)
 
 
 def test_delete_with_reused_serial_returns_cached_result(node):
     put_keys(node)
     for serial, write in enumerate((("txn", (), ()), ("put", "/x", b""), ("delete", "/x", True)), 1):
         first = node.call(*write, client_id=7, serial=serial, low_water=1)
-        assert node.call("delete_prefix", "/many/", client_id=7, serial=serial, low_water=1) == first
+        assert node.call("delete_prefix", "/many/", IN_STEPS, client_id=7, serial=serial, low_water=1) == first
     assert len(node.machine.history.records) == KEY_COUNT
 
 
 def test_shutdown_fails_queued_deletes(node):
     put_keys(node)
     put_keys(node, 15, "/other/")
-    requests = [node.send("delete_prefix", "/many/"), node.send("delete_prefix", "/other/")]
+    requests = [node.send("delete_prefix", "/many/", IN_STEPS), node.send("delete_prefix", "/other/", IN_STEPS)]
     for name in node.handlers:
         node.step(name)
     node.kv.can_exit(node.now)
@@ -233,7 +236,7 @@ def test_rejected_delete_does_not_block_next_delete(node):
 def test_timed_out_delete_reports_deleted_key_count(node):
     """Nothing more is deleted after the response."""
     put_keys(node)
-    request = node.send("delete_prefix", "/many/", timeout_ms=50)
+    request = node.send("delete_prefix", "/many/", IN_STEPS, timeout_ms=50)
     for _ in range(6):
         for name in node.handlers:
             node.step(name)
@@ -245,7 +248,7 @@ def test_timed_out_delete_reports_deleted_key_count(node):
     assert reply[7].startswith(f"the delete was interrupted after at least {reply[8]} keys because the deadline passed")
     assert 0 < reply[8] <= KEY_COUNT - remaining_keys < KEY_COUNT
     node.advance(ProposalPacer.MAX_PAUSE_MS)
-    assert node.call("delete_prefix", "/many/")[::2] == (0, remaining_keys)
+    assert node.call("delete_prefix", "/many/", IN_STEPS)[::2] == (0, remaining_keys)
 
 
 # ---------------------------------------------------------------- several nodes
@@ -265,7 +268,9 @@ def cluster():
 @pytest.mark.slow
 def test_nodes_running_same_delete_return_same_key_count(cluster):
     """The client got no response within a second, and retried on the next node."""
-    request_ids = {node: node.send("delete_prefix", "/many/", client_id=7, serial=1) for node in cluster.nodes.values()}
+    request_ids = {
+        node: node.send("delete_prefix", "/many/", IN_STEPS, client_id=7, serial=1) for node in cluster.nodes.values()
+    }
     cluster.advance(300)
     for node, number in request_ids.items():
         assert [(reply[2], *reply[7:]) for reply in node.pop_replies(number)] == [(0, KEY_COUNT)]
@@ -275,11 +280,11 @@ def test_nodes_running_same_delete_return_same_key_count(cluster):
 def test_deleted_key_count_is_correct_after_failover_to_another_node(cluster):
     leader = cluster.await_leader()
     first, second = (node for node in cluster.nodes.values() if node is not leader)
-    first.send("delete_prefix", "/many/", client_id=7, serial=1)
+    first.send("delete_prefix", "/many/", IN_STEPS, client_id=7, serial=1)
     while len(first.machine.history.records) > KEY_COUNT // 2:
         cluster.step()
     cluster.down.add(first.node_id)
-    assert cluster.call(second, "delete_prefix", "/many/", client_id=7, serial=1)[::2] == (0, KEY_COUNT)
+    assert cluster.call(second, "delete_prefix", "/many/", IN_STEPS, client_id=7, serial=1)[::2] == (0, KEY_COUNT)
 
 
 def test_lagging_node_deletes_nothing_after_delete_completed(cluster):
@@ -287,8 +292,8 @@ def test_lagging_node_deletes_nothing_after_delete_completed(cluster):
     leader = cluster.await_leader()
     lagging_node = next(node for node in cluster.nodes.values() if node is not leader)
     lagging_node.paused.add("kv-server")
-    duplicate_id = lagging_node.send("delete_prefix", "/many/", client_id=7, serial=1)
-    assert cluster.call(leader, "delete_prefix", "/many/", client_id=7, serial=1)[::2] == (0, KEY_COUNT)
+    duplicate_id = lagging_node.send("delete_prefix", "/many/", IN_STEPS, client_id=7, serial=1)
+    assert cluster.call(leader, "delete_prefix", "/many/", IN_STEPS, client_id=7, serial=1)[::2] == (0, KEY_COUNT)
     for number in range(KEY_COUNT):
         assert cluster.call(leader, "put", f"/many/{number:03}", b"new")[0] == 0
     lagging_node.paused.clear()
@@ -311,7 +316,7 @@ def test_light_user_does_not_wait_for_large_deletes_of_another(tmp_path, heavy_k
             node.write("put", f"{prefix}{number:03}", b"")
 
     for request_id, prefix in enumerate(key_counts, 1):
-        node.send_and_run("delete_prefix", request_id, prefix, key=light if prefix == "/light/" else heavy)
+        node.send_and_run("delete_prefix", request_id, prefix, IN_STEPS, key=light if prefix == "/light/" else heavy)
     while not node.replies(5):
         node.settle()
         node.advance(10)
@@ -329,7 +334,7 @@ def test_removing_user_fails_its_large_delete(tmp_path):
     for number in range(KEY_COUNT):
         node.write("put", f"/many/{number}", b"")
     for number, key in enumerate(keys, 1):
-        node.send("delete_prefix", number, "/many/", key=key, client_id=number, serial=1)
+        node.send("delete_prefix", number, "/many/", IN_STEPS, key=key, client_id=number, serial=1)
     node.tick()
     node.write("user_remove", "first")
     node.write("user_remove", "second")
@@ -345,7 +350,7 @@ def test_partly_applied_delete_fails_as_uncertain(tmp_path):
     key = node.add_user("first", write=("/many",))
     for number in range(KEY_COUNT):
         node.write("put", f"/many/{number}", b"")
-    node.send("delete_prefix", 1, "/many/", key=key, client_id=1, serial=1)
+    node.send("delete_prefix", 1, "/many/", IN_STEPS, key=key, client_id=1, serial=1)
     node.tick()
     (chunk_proposal,) = node.pop_sent(local.Propose)
     node.commit(batch(node.machine.applied_index + 1, chunk_proposal.payload, (1, 1, chunk_proposal.seq)))
@@ -363,12 +368,12 @@ def test_unchunked_retry_of_chunked_delete_returns_total_key_count(cluster):
     lagging_node.paused.add("kv-server")
     for number in range(KEY_COUNT):
         assert cluster.call(leader, "put", f"/late/{number:03}", b"")[0] == 0
-    first = leader.send("delete_prefix", "/late/", client_id=7, serial=1)
+    first = leader.send("delete_prefix", "/late/", IN_STEPS, client_id=7, serial=1)
     while len(leader.machine.history.records) > KEY_COUNT + 2 * MAX_QUEUE_BYPASS_KEYS:
         cluster.step()
     lagging_node.kv.receive(
         CLIENTS,
-        FromClient(ENVELOPE, pack_request("delete_prefix", 900, "/late/", client_id=7, serial=1)),
+        FromClient(ENVELOPE, pack_request("delete_prefix", 900, "/late/", IN_STEPS, client_id=7, serial=1)),
         cluster.now,
     )
     lagging_node.paused.clear()
@@ -383,7 +388,7 @@ def test_chunked_delete_stays_behind_the_queued_writes_of_its_client(node):
     for number in range(40):
         node.send("put", f"/other/{number}", bytes(200_000))
     node.send("put", "/many/last", b"")
-    request = node.send("delete_prefix", "/many/", client_id=7, serial=1)
+    request = node.send("delete_prefix", "/many/", IN_STEPS, client_id=7, serial=1)
     node.advance(2_000)
     assert [(reply[2], *reply[7:]) for reply in node.pop_replies(request)] == [(0, KEY_COUNT + 1)]
     first_delete_revision = min(deletes_by_revision(node))
@@ -396,6 +401,98 @@ def test_marker_of_the_pacer_follows_an_expensive_delete(tmp_path):
     for first in range(0, 2_000, 100):
         node.write("txn", (), tuple(("put", f"/many/{first + number}", b"") for number in range(100)), ())
     node.settle()
-    node.send_and_run("delete_prefix", 1, "/many/", key=key)
+    node.send_and_run("delete_prefix", 1, "/many/", IN_STEPS, key=key)
     commands = [command for each in node.pop_sent(local.Propose) for command in unpack_commands(each.payload)]
     assert [command[NAME] for command in commands] == ["delete_prefix", "expire"]
+
+
+# ---------------------------------------------------------------- atomic deletes
+
+
+@pytest.mark.parametrize("header", [{}, {"client_id": 7, "serial": 1}], ids=["no-serial", "serial"])
+def test_atomic_delete_above_the_limit_deletes_nothing(node, header):
+    node.machine.set_feature_level(limits.FEATURE_LEVEL)
+    put_keys(node, 21)
+    status, _, message, limit = node.call("delete_prefix", "/many/", **header)
+    assert (status, limit) == (TooManyOperations.code, 20)
+    assert all(form in message for form in ("nothing was deleted", "atomic=False", "--in-steps"))
+    assert not deletes_by_revision(node)
+
+
+def test_retry_of_rejected_delete_is_rejected_although_keys_are_fewer(node):
+    node.machine.set_feature_level(limits.FEATURE_LEVEL)
+    put_keys(node, 21)
+    first = node.call("delete_prefix", "/many/", client_id=7, serial=1)
+    node.call("delete", "/many/000")
+    assert node.call("delete_prefix", "/many/", client_id=7, serial=1)[2:] == first[2:]
+    assert len(node.machine.history.records) == 20
+
+
+def test_large_delete_takes_steps_unasked_below_level_10(tmp_path):
+    node = AuthenticatedKv(tmp_path, delete_max_keys=20)
+    node.machine.set_feature_level(9)
+    key = node.add_user("a", write=("*",))
+    for number in range(30):
+        node.write("put", f"/many/{number}", b"")
+    node.send_and_run("delete_prefix", 1, "/many/", key=key, client_id=7, serial=1)
+    for _ in range(50):
+        node.settle()
+        node.advance(10)
+    assert [reply[::2] for reply in node.replies(1)] == [(0, 30)]
+
+
+def test_in_steps_never_enters_the_log(tmp_path):
+    """Nodes of 0.11.0 would apply the command as an invalid one."""
+    node = AuthenticatedKv(tmp_path)
+    key = node.add_user("a", write=("*",))
+    node.settle()
+    node.send_and_run("delete_prefix", 1, "/many/", IN_STEPS, key=key)
+    (command,) = (command for each in node.pop_sent(local.Propose) for command in unpack_commands(each.payload))
+    assert command[ARGUMENTS:] == ("/many/",)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", series(12, long=200))
+def test_attempts_at_nodes_that_disagree_have_one_true_outcome(seed):
+    """The nodes have different limits and lags. An attempt with `in_steps` stands for one at a lower feature level."""
+    rng = random.Random(seed)
+    key_count = 30
+    nodes = [MemoryNode(n, replace(CONFIG, delete_max_keys=limit), 1_000) for n, limit in enumerate((10, 20, 40), 1)]
+    cluster = SteppedCluster(nodes, 1_000)
+    leader = cluster.await_leader()
+    for number in range(key_count):
+        assert cluster.call(leader, "put", f"/many/{number:03}", b"")[0] == 0
+    cluster.advance(200)
+    assert all(node.machine.feature_level == limits.FEATURE_LEVEL for node in nodes)
+
+    request_ids = {}
+    for node in rng.sample(nodes, 3):
+        request_ids[node] = node.send("delete_prefix", "/many/", rng.random() < 0.4, client_id=7, serial=1)
+        if node is not leader and rng.random() < 0.5:
+            node.paused.add("kv-server")
+        for _ in range(rng.choice((0, 0, 1, 3, 20))):
+            cluster.step()
+    cluster.advance(rng.randrange(100))
+    for node in nodes:
+        node.paused.clear()
+    cluster.advance(1_000)
+
+    deleted_count = sum(deletes_by_revision(leader).values())
+    replies = [reply for node, request_id in request_ids.items() for reply in node.pop_replies(request_id)]
+    outcomes = [(reply[2], reply[7] if reply[2] == 0 else 0) for reply in replies]
+    assert outcomes == [(0, key_count) if deleted_count else (TooManyOperations.code, 0)] * 3
+    assert deleted_count in (0, key_count)
+
+
+def test_chunk_that_follows_a_rejection_deletes_nothing(cluster):
+    """A lagging node takes steps for another attempt, as it does below feature level 10."""
+    leader = cluster.await_leader()
+    lagging_node = next(node for node in cluster.nodes.values() if node is not leader)
+    lagging_node.paused.add("kv-server")
+    assert cluster.call(leader, "delete_prefix", "/many/", client_id=7, serial=1)[0] == TooManyOperations.code
+    body = pack_request("delete_prefix", 900, "/many/", IN_STEPS, client_id=7, serial=1)
+    lagging_node.kv.receive(CLIENTS, FromClient(ENVELOPE, body), cluster.now)
+    lagging_node.paused.clear()
+    cluster.advance(500)
+    assert [reply[2] for reply in lagging_node.pop_replies(900)] == [TooManyOperations.code]
+    assert not deletes_by_revision(leader)

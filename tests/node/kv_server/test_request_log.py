@@ -94,7 +94,7 @@ def test_every_form_of_large_delete_is_logged_once(node, caplog, form, key_count
     assert node.machine.history.count("/a/", "/a0") == key_count
     steps = [("put", "/b", b"canary"), *(("delete", key, True) for key in keys)]
     request = {
-        "prefix": ("delete_prefix", "/a/"),
+        "prefix": ("delete_prefix", "/a/", True),
         "range": ("txn", (), [("delete_range", "/a/", "/a0", True)]),
         "steps": ("txn", (), steps),
         "nested": ("txn", [("exists", "/missing", True)], (), [("txn", (), steps)]),
@@ -164,7 +164,7 @@ def list_outcomes(node, caplog):
     return [outcome for event in ("admin change", "large delete") for (outcome,) in logged(caplog, event, "outcome")]
 
 
-LOGGED_REQUESTS = [("user_remove", "app"), ("auth_disable",), ("quota_set", 1 << 30), ("delete_prefix", "/a/")]
+LOGGED_REQUESTS = [("user_remove", "app"), ("auth_disable",), ("quota_set", 1 << 30), ("delete_prefix", "/a/", True)]
 
 
 @pytest.mark.parametrize("serial", [1, 2])

@@ -49,6 +49,10 @@ WRITE_OPERATIONS = (
 LEASE_OPERATIONS = ("put", "lock", "lease_revoke", "txn")
 
 
+def _omits_lease(operation):
+    return operation.kind in ("put", "compare_and_swap") and len(operation.args) < 4
+
+
 class ExpectedErrors:
     fact_types = (AlarmActivated, OperationCompleted, LowSpaceDetected, QuotaLowered, StartedReadOnly)
 
@@ -83,6 +87,8 @@ class ExpectedErrors:
             return
         if error_name == "InvalidArgument" and operation.kind == "user_key_add":
             # The key's owner has already been given this key.
+            return
+        if error_name == "InvalidArgument" and operation.key.startswith("/ttl/") and _omits_lease(operation):
             return
         if error_name == "ProtocolVersion" and is_feature_level_client:
             return

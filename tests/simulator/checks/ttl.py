@@ -8,7 +8,7 @@ acknowledged grant.
 A grant that repeats the key's value before the deadline must be acknowledged as a renewal. Any other result shows that
 the key had expired, even though no client read it.
 
-A plain put clears the TTL, as does a swap without a TTL. A swap with a TTL is a grant. After its TTL is cleared, a key
+An applied put clears the TTL, as does a swap without one. A swap with a TTL is a grant. After its TTL is cleared, a key
 exists until it is deleted, unless a grant with an unknown outcome may still be applied. The workload never reuses a key
 that it deleted.
 """

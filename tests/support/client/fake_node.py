@@ -333,7 +333,7 @@ class FakeNode:
         self.revision += old is not None
         return int(old is not None), old if prev else None
 
-    def _delete_prefix(self, prefix):
+    def _delete_prefix(self, prefix, _in_steps=False):
         matching = [key for key in self.records if key.startswith(prefix)]
         for key in matching:
             del self.records[key]

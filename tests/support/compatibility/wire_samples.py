@@ -5,6 +5,7 @@ form.
 from typing import Any
 
 from danube_raft.wire import peer
+from danube_raft.wire.declarations import OMITTED
 from danube_raft.wire.entry import KIND_BATCH, Entry
 from danube_raft.wire.term_starts import TermStart, pack_term_starts
 
@@ -55,11 +56,11 @@ REQUEST_ID = 5
 """All requests share this ID, so `watch_cancel` and similar requests refer to the watch that `watch` opens."""
 
 REQUESTS: dict[str, tuple[tuple[Any, ...], tuple[Any, ...]]] = {
-    "put": (("/a", b"v"), ("/a", b"v", False, 0)),
+    "put": (("/a", b"v"), ("/a", b"v", False, OMITTED)),
     "put_with_ttl": (("/a", b"v", 32_000), ("/a", b"v", 32_000, False)),
     "delete": (("/a", True), ("/a", True)),
-    "delete_prefix": (("/a",), ("/a",)),
-    "compare_and_swap": (("/a", None, b"v"), ("/a", None, b"v", None)),
+    "delete_prefix": (("/a",), ("/a", False)),
+    "compare_and_swap": (("/a", None, b"v"), ("/a", None, b"v", OMITTED)),
     "allocate_id": (("t", 9), ("t", 9)),
     "advance_counter": (("t", 90), ("t", 90)),
     "txn": (

@@ -4,9 +4,9 @@ Deleting a key takes a few microseconds on every replica, and no other write is 
 that deletes more than a few keys is therefore queued here until the earlier ones are applied. Users take turns,
 measured in keys (`node/fair_queue.py`). All other requests go straight to `writes.py`.
 
-A `delete_prefix` of more than `delete_max_keys` keys spans several revisions. This node deletes most of the keys in
-chunks (`DeleteChunks`), interleaved with other large deletes. It then proposes the request itself, which deletes the
-rest.
+With `in_steps`, a `delete_prefix` of more than `delete_max_keys` keys spans several revisions. This node deletes most
+of the keys in chunks (`DeleteChunks`), interleaved with other large deletes. It then proposes the request itself, which
+deletes the rest. Below `features.ATOMIC_PREFIX_DELETES`, every request counts as having `in_steps`.
 
 A client that waits for a long time retries on other nodes, and each of them continues the same delete. The response
 still has the correct total, because the chunks are writes of a session that these nodes share:
@@ -18,6 +18,10 @@ still has the correct total, because the chunks are writes of a session that the
   (`kv/deletion.py`).
 - Once a chunk has been proposed, the request returns either the total or Uncertain, because a rejection would imply
   that nothing was deleted.
+
+Without `in_steps`, such a request is rejected. Other nodes may have another count, setting or feature level, so the log
+decides for all attempts. A `RejectOp` first takes the place of the next chunk, after which no node adds one. If no
+chunk has deleted a key and the prefix is still too large, a second `RejectOp` takes the place of the request.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ from hashlib import blake2b
 from operator import attrgetter
 from typing import Any
 
-from danube_raft.errors import DanubeRaftError, NoLeader, Timeout, Uncertain
+from danube_raft.errors import DanubeRaftError, NoLeader, Timeout, TooManyOperations, Uncertain
 from danube_raft.kv.deletion import max_deleted_keys, next_delete_chunk
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import BEHIND_HORIZON, RESULT_STATUS_INDEX, Result, error_message
@@ -41,17 +45,18 @@ from danube_raft.node.kv_server.clients.request_log import RequestLog
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.data.writes import WriteService
 from danube_raft.node.kv_server.service import Replica, RequestHandler, Service
+from danube_raft.wire import features
 from danube_raft.wire.byte_key import prefix_range
-from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK, parse_operation
+from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK, parse_operation, replace_operation
+from danube_raft.wire.cluster_operations import RejectOp
 from danube_raft.wire.codec import WireArray
-from danube_raft.wire.commands import NO_SENDER, SERIAL, SESSION, Command, SessionId, build_command
+from danube_raft.wire.commands import ARGUMENTS, NO_SENDER, SERIAL, SESSION, Command, SessionId, build_command
 from danube_raft.wire.declarations import Operation, RemovedResult
 from danube_raft.wire.key_operations import DeletePrefixOp
 from danube_raft.wire.lease_operations import ExpireOp, LeaseRevokeOp
 from danube_raft.wire.limits import SESSION_SERIAL_WINDOW
 from danube_raft.wire.transactions import TxnOp
 
-DELETE_PREFIX_OP = "delete_prefix"
 MAX_QUEUE_BYPASS_KEYS = 10
 """A request that deletes at most this many keys bypasses the queue."""
 CHUNK_SIZE_DIVISOR = 10
@@ -68,12 +73,13 @@ _MARKER = build_command(ExpireOp(leases=()))
 class DeleteChunks:
     """Tracks the chunks of one `delete_prefix` that this node has applied."""
 
-    def __init__(self, command: Command, fallback_request_id: bytes) -> None:
+    def __init__(self, command: Command, fallback_request_id: bytes, allows_steps: bool) -> None:
         """`command` is the request's command.
 
         `fallback_request_id` identifies a request that has no serial. Such a request is never retried on another node.
         """
         self.command = command
+        self._allows_steps = allows_steps
         sender = command[SESSION]
         serial = command[SERIAL]
         access_key, client_id = sender if isinstance(sender, tuple) else ("", sender)
@@ -90,6 +96,11 @@ class DeleteChunks:
         self.is_last_chunk_rejected = False
         """Whether the last applied chunk was rejected."""
         self._first_time_ms = 0
+
+    @property
+    def must_be_atomic(self) -> bool:
+        """Whether the request forbids chunks. Once another node has started them, only more chunks can complete it."""
+        return not self._allows_steps and not self.deleted_keys
 
     def count_applied_chunks(self, machine: Machine) -> None:
         """Count the chunks that were applied since the last call, whichever node proposed them."""
@@ -153,6 +164,7 @@ class DeletePacer(Service):
         self._write_service = write_service
         self._max_unchunked_keys = replica.config.delete_max_keys
         self._max_keys_per_chunk = max(1, self._max_unchunked_keys // CHUNK_SIZE_DIVISOR)
+        self._rejection = RejectOp(limit=self._max_unchunked_keys, is_size_limit=False)
         self._pending_deletes = PendingRequests[LargeDelete](QueueLimit(replica.config, "large deletes"))
         self._delete_queue: FairQueue[LargeDelete] = FairQueue()
         """The requests of `_pending_deletes`, by user. May also contain completed requests."""
@@ -170,12 +182,17 @@ class DeletePacer(Service):
         key_count = self._count_affected_keys(op)
         chunks = None
         request = self._request_log.track_if_large_delete(request, op, key_count)
-        if request.fields[OP] == DELETE_PREFIX_OP:
-            chunks = self._create_chunk_tracker(request)
+        if isinstance(op, DeletePrefixOp):
+            request = request._replace(fields=replace_operation(request.fields, op._replace(in_steps=False)))
+            chunks = self._create_chunk_tracker(request, op.in_steps)
             # This node may lag, and not have seen yet that other nodes are running the same delete in chunks.
             request = request._replace(on_success=partial(self._respond_to_unchunked_delete, chunks))
             if key_count <= self._max_unchunked_keys and not chunks.deleted_keys:
                 chunks = None
+            elif chunks.must_be_atomic and not chunks.command[SERIAL]:
+                # A request without a serial has no other attempts.
+                limit = self._max_unchunked_keys
+                raise TooManyOperations(error_message(TooManyOperations.code, limit, request.fields[OP]), limit)
 
         if key_count <= MAX_QUEUE_BYPASS_KEYS and chunks is None:
             write(request, now)
@@ -206,12 +223,13 @@ class DeletePacer(Service):
         lease = machine.leases.get(op.lease)
         return 0 if lease is None else len(lease.keys)
 
-    def _create_chunk_tracker(self, request: ClientRequest) -> DeleteChunks:
+    def _create_chunk_tracker(self, request: ClientRequest, in_steps: bool) -> DeleteChunks:
         """Return the chunk tracker for a request, updated with the chunks that are already applied."""
         identity = self._replica.identity
         self._request_count += 1
         fallback_request_id = b"%d %d %d" % (identity.node_id, identity.boot_epoch, self._request_count)
-        chunks = DeleteChunks(self._write_service.build_command(request), fallback_request_id)
+        allows_steps = in_steps or self._replica.machine.feature_level < features.ATOMIC_PREFIX_DELETES
+        chunks = DeleteChunks(self._write_service.build_command(request), fallback_request_id, allows_steps)
         chunks.count_applied_chunks(self._replica.machine)
         return chunks
 
@@ -307,12 +325,24 @@ class DeletePacer(Service):
         elif needs_chunk and can_add_chunk:
             self._propose_chunk(delete, chunks, now)
         else:
-            # Propose the request itself. Its result is final, even if the sender's permissions have changed.
-            delete.is_final_command_proposed = True
-            self._delete_queue.push(delete.request.user, delete, overtakes=True)
-            self._propose(chunks.command, delete.request.sender, now)
+            self._propose_final_command(delete, chunks, remaining_key_count, now)
+
+    def _propose_final_command(self, delete: LargeDelete, chunks: DeleteChunks, key_count: int, now: int) -> None:
+        """Propose the request itself, or its rejection. The result is final, even if the permissions have changed."""
+        command = chunks.command
+        if chunks.must_be_atomic and key_count > self._max_unchunked_keys:
+            _, session, serial, low_water = command[:ARGUMENTS]
+            command = build_command(self._rejection, session=session, serial=serial, low_water=low_water)
+        delete.is_final_command_proposed = True
+        self._delete_queue.push(delete.request.user, delete, overtakes=True)
+        self._propose(command, delete.request.sender, now)
 
     def _propose_chunk(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
+        if chunks.must_be_atomic:
+            self._delete_queue.push(delete.request.user, delete, overtakes=True)
+            self._propose_as_chunk(self._rejection, delete, chunks, now)
+            return
+
         history = self._replica.machine.history
         config = self._replica.config
         max_events = effective_max_events(config)
@@ -329,9 +359,11 @@ class DeletePacer(Service):
         self._delete_queue.push(delete.request.user, delete)
         prefix = delete.request.parse(DeletePrefixOp).prefix
         condition, steps = next_delete_chunk(history, self._replica.machine.reserved, prefix, self._max_keys_per_chunk)
+        self._propose_as_chunk(TxnOp(compare=(condition,), then=steps), delete, chunks, now)
+
+    def _propose_as_chunk(self, op: Operation[Any], delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
         chunks.proposed_serial = chunks.next_serial
-        txn = TxnOp(compare=(condition,), then=steps)
-        command = build_command(txn, session=chunks.owner, serial=chunks.next_serial, low_water=1)
+        command = build_command(op, session=chunks.owner, serial=chunks.next_serial, low_water=1)
         self._propose(command, delete.request.sender, now)
 
     def _propose(self, command: Command, sender: bytes, now: int, user: Hashable = None) -> None:
@@ -363,7 +395,8 @@ class DeletePacer(Service):
             self._fail(delete, "the user's permissions changed")
             return
         else:
-            fields = error_message(status, *fields), *fields
+            (details,) = fields
+            fields = error_message(status, details, delete.request.fields[OP]), details
         request = chunks.date_request(delete.request)
         self._replica.replies.add(request.envelope, request.fields[REQUEST_ID], status, revision, fields, request)
 

@@ -29,7 +29,7 @@ from danube_raft.wire.cluster_operations import ChangeEtcdMembersOp, ChangeMembe
 from danube_raft.wire.codec import WireArray, as_named_tuple
 from danube_raft.wire.commands import SESSION, to_command
 from danube_raft.wire.declarations import WRITE, AdminWrite, Operation
-from danube_raft.wire.key_operations import CompactOp, DeleteOp, DeletePrefixOp
+from danube_raft.wire.key_operations import CompactOp, DeleteOp, DeletePrefixOp, PrefixDelete
 from danube_raft.wire.lease_operations import LeaseRevokeOp
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.transactions import (
@@ -55,7 +55,7 @@ DUPLICATE: Final = "duplicate"
 UNKNOWN: Final = "unknown"
 
 _MEMBER_CHANGES: Final = (ChangeMembersOp, ChangeEtcdMembersOp)
-_DELETES: Final = (DeleteOp, DeletePrefixOp, DeleteRangeStep, LeaseRevokeOp)
+_DELETES: Final = (DeleteOp, PrefixDelete, DeleteRangeStep, LeaseRevokeOp)
 _DENIAL_CODES: Final = (Unauthenticated.code, PermissionDenied.code)
 _UNCERTAIN_CODES: Final = frozenset(code for code, error in BY_CODE.items() if issubclass(error, Uncertain))
 ADMIN_CHANGES: Final = frozenset(

@@ -260,7 +260,8 @@ class WriteService(Service):
         for waiter, (status, revision, result) in zip(batch.waiters, results, strict=True):
             if isinstance(waiter, ClientRequest):
                 if status != STATUS_OK:
-                    result = error_message(status, *result), *result
+                    (details,) = result
+                    result = error_message(status, details, waiter.fields[OP]), details
                 elif waiter.on_success is not None:
                     waiter.on_success(waiter, revision, result)
                     continue
