@@ -442,8 +442,8 @@ class Config:
         doc="Interval at which the changes that the retention settings do not cover are compacted. It is adjusted to "
             "between 0.1% and 10% of `history_retention_ms`, if that is set.")
     delete_max_keys: int = setting(REQUESTS, 100_000, low=1,
-        doc="Maximum number of keys that a prefix delete removes in one revision. A larger delete spans several "
-            "revisions.")
+        doc="Maximum number of keys that a prefix delete removes in one revision. A larger delete is rejected "
+            "unless it asks for steps or comes from the etcd port.")
     expire_max_leases: int = setting(LEASES, MAX_LEASES_PER_COMMAND, low=1, high=MAX_LEASES_PER_COMMAND,
         doc="Maximum number of leases that one command expires.")
     watches_per_connection_max: int = setting(WATCHES, 1_000, low=1,
