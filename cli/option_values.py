@@ -20,10 +20,10 @@ OVERRIDABLE_OPTIONS = frozenset(("--output", "--timeout", "--log-level", "--log-
 OPTIONS_WITH_EMPTY_VALUE = frozenset(
     (
         "--key-file", "--value", "--health-listen", "--etcd-listen", "--raft-advertise", "--client-advertise",
-        "--etcd-advertise",
+        "--etcd-advertise", "--yes",
     )
 )  # fmt: skip
-"""An empty value is data, or turns off an access key, a port or an advertised address."""
+"""An empty value is data, confirms nothing, or turns off an access key, a port or an advertised address."""
 
 
 def check_option_values(command: Any) -> Any:

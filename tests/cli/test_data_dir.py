@@ -40,7 +40,6 @@ def cluster(tmp_path_factory):
     (directory / "backups").mkdir(parents=True)
     cluster = RealCluster(directory, etcd=True, cluster_key_file=ClusterKeys(directory / "cluster.key").path)
     for node in cluster.nodes:
-        node.arguments += ("--client-listen", "local")
         node.endpoint = f"unix:{node.data_dir}/run/clients"
     cluster.nodes[0].environment |= {
         "DANUBE_RAFT_HEALTH_LISTEN": f"127.0.0.1:{free_ports(1)[0]}",

@@ -5,7 +5,7 @@ from typer.main import get_command
 
 from danube_raft_cli.main import app
 from danube_raft_cli.option_values import OPTIONS_WITH_EMPTY_VALUE, OVERRIDABLE_OPTIONS
-from tests.cli.test_variables import walk_commands
+from tests.support.suite.command_tree import walk_commands
 
 
 @pytest.fixture

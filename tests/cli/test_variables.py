@@ -9,13 +9,7 @@ from danube_raft.config import unknown_variable_warnings
 from danube_raft.config.variables import PREFIX, is_kubernetes_variable
 from danube_raft_cli.main import CONTEXT_SETTINGS, app
 from danube_raft_cli.options import parse_duration_ms
-
-
-def walk_commands(command, words=()):
-    """All commands with the words that name them."""
-    yield words, command
-    for name, subcommand in getattr(command, "commands", {}).items():
-        yield from walk_commands(subcommand, (*words, name))
+from tests.support.suite.command_tree import walk_commands
 
 
 def option_variables():

@@ -123,7 +123,8 @@ class RealNode:
         return run_warm(self.command(*arguments), check=check, **(defaults | options))
 
     def spawn(self):
-        arguments = ("node", "start", "--data-dir", str(self.data_dir), "--client-listen", self.endpoint)
+        client_listen = "local" if self.endpoint.startswith("unix:") else self.endpoint
+        arguments = ("node", "start", "--data-dir", str(self.data_dir), "--client-listen", client_listen)
         self.started_at = time.monotonic()
         self._close_output()
         with self.log_path.open("ab") as log:
