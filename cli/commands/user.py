@@ -40,7 +40,7 @@ key_app = command_group("key", "Add and remove the access keys of a user.")
 app.add_typer(key_app)
 password_app = command_group("password", "Set and remove passwords for the etcd port.")
 app.add_typer(password_app)
-copies_app = command_group("copies", "Turn the copies of user records under /users/ off or on.")
+copies_app = command_group("copies", "Turn off the copies of user records below feature level 10.")
 app.add_typer(copies_app)
 
 UserArgument = Annotated[str, typer.Argument(metavar="USER", help="Name of the user.", parser=parse_text_argument)]
@@ -451,25 +451,13 @@ def remove_key(settings: Settings, name: UserArgument, holder: KeyOwnerArgument)
 @copies_app.command("disable")
 @with_settings()
 def disable_copies(settings: Settings) -> None:
-    """Delete the copies, and write no new ones.
+    """Delete the copies under /users/, and write no new ones.
 
-    Other keys under /users/ are not changed. Only clients of release 0.1.0 read the copies, to list the users.
+    A cluster at feature level 10 has no copies, so the command changes nothing there.
     """
     with settings.store() as store:
         deleted_count = store.disable_user_copies()
     print_line(f"user copies are disabled; copies deleted: {deleted_count}")
-
-
-@copies_app.command("enable")
-@with_settings()
-def enable_copies(settings: Settings) -> None:
-    """Write the copies again.
-
-    A key that already exists under /users/ is not changed.
-    """
-    with settings.store() as store:
-        created_count = store.enable_user_copies()
-    print_line(f"user copies are enabled; copies created: {created_count}")
 
 
 def _read_port_keys(settings: Settings) -> list[bytes]:

@@ -31,7 +31,6 @@ from .retention import check_history_retention
 from .space import check_alarms, check_storage_quota
 from .survey import Survey
 from .tables import check_pending_reads, check_sessions
-from .users_prefix import check_users_prefix
 from .volumes import check_volumes
 
 __all__ = ["LEVELS", "NOTE", "OK", "PROBLEM", "WARNING", "CheckResult", "run_checks"]
@@ -86,7 +85,6 @@ CHECKS: dict[str, Callable[[Survey], list[Finding]]] = {
     "backups": check_backups,
     "alarms": check_alarms,
     "certificates": check_certificates,
-    "users prefix": check_users_prefix,
     "rights": check_permissions,
 }
 """The checks, by the name under which their findings are printed."""

@@ -47,6 +47,7 @@ from danube_raft.kv.results import (
     ALARM_ACTIVE,
     BEHIND_HORIZON,
     LOCK_KEY_COLLISION,
+    NO_USER_COPIES,
     RESERVED_KEY,
     RESULT_FIELDS_INDEX,
     Result,
@@ -495,6 +496,8 @@ class Machine(ReplicatedState):
         history = self.history
         user_names = self.users.by_name
         if op.enabled:
+            if self.feature_level >= features.NO_USER_COPIES:
+                raise InvalidArgument(details=NO_USER_COPIES)
             self._check_space()
             self.has_user_copies = True
             return user_ops.UserCopiesResult(create_user_record_copies(history, user_names, self.wall_ms))

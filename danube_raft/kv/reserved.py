@@ -7,8 +7,8 @@ From feature level 2 on:
     /counters/NAME               that counter. A key under /counters/ without a mark is an ordinary key
 
 At feature level 1, everything under /counters/ and /users/ is reserved, and users are stored under /users/. Raising the
-level creates new user records. The records under /users/ remain as copies, because clients of release 0.1.0 read them
-there. Permissions never depend on a copy, and an operator can turn the copies off (`user_copies.py`).
+level creates new user records. Below level 10, the records under /users/ remain as copies, on which permissions never
+depend (`user_copies.py`).
 
 A mark is stored with an empty value. Clients see it as `{}` (`client_view`), because they decode every value as JSON by
 default.

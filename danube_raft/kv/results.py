@@ -44,6 +44,7 @@ TOO_MANY_LOCK_KEYS = "too many keys below the lock"
 LOCK_KEY_COLLISION = "lock key collision"
 NO_SUCH_KEY = "no such key"
 KEY_IS_NOT_A_COUNTER = "no counter"
+NO_USER_COPIES = "no user copies"
 RESERVED_KEY = "reserved key"
 ALARM_ACTIVE = "alarm"
 TOO_MANY_ALARMS = "too many alarms"
@@ -82,6 +83,8 @@ _MESSAGES_BY_DETAILS = {
     NO_SUCH_KEY: "a put cannot keep the value or lease of a key that does not exist",
     KEY_IS_NOT_A_COUNTER: "an ordinary key already has this counter's name: choose another counter name, or "
     "delete the key",
+    NO_USER_COPIES: "from feature level 10 on, user records are not copied to /users/: read them under "
+    "/danube-raft/users/, or run `danube-raft user list`",
     RESERVED_KEY: "the key is reserved: only allocate_id may write a counter, and /danube-raft/ holds the store's "
     "internal records",
     TOO_MANY_ALARMS: f"the limit of {limits.MAX_ALARMS} active alarms is reached",

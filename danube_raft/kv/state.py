@@ -21,8 +21,10 @@ from danube_raft.kv.lock_index import LockIndex
 from danube_raft.kv.record import DELETE_RESERVE_BYTES_PER_KEY, MEMORY_BYTES_PER_LEASE, RECORD_OVERHEAD_BYTES
 from danube_raft.kv.reserved import reserved_keys_for_level
 from danube_raft.kv.sessions import Sessions
+from danube_raft.kv.user_copies import find_proven_copies
 from danube_raft.kv.users import Users
 from danube_raft.wire import features
+from danube_raft.wire.arguments import LEGACY_USERS_PREFIX
 from danube_raft.wire.entry import unpack_configuration
 
 # What `memory_bytes` adds to `state_bytes`. `tests/kv/test_peak_memory.py` compares the sum with real allocations.
@@ -70,7 +72,7 @@ class ReplicatedState:
         self.unconfirmed_members: set[int] = set()
         """From level 4 on, the members that have yet to confirm that they have applied the rise to that level."""
         self.has_user_copies = True
-        """Whether user records are copied to /users/ (`user_copies.py`)."""
+        """Whether user records are copied to /users/ (`user_copies.py`). Always False from level 10 on."""
         self.stored_quota_bytes = 0
         """The quota that an admin or a member's setting has stored, or 0 if none has. Always 0 below level 4."""
         self.new_counter_value = 0
@@ -157,19 +159,31 @@ class ReplicatedState:
         self.audit = Audit()
 
     def upgrade_feature_level(self, level: int) -> None:
-        """Create the records of a higher feature level, and switch to it. Raises NewerFormat or InvalidArgument."""
+        """Switch to a higher feature level and its records, in one revision. Raises NewerFormat or InvalidArgument."""
         limits.check_feature_level(level)
-        if level > self.feature_level:
-            reserved_keys_for_level(level).migrate_users_and_counters(
-                self.history, self.reserved, sorted(self.users.by_name), self.wall_ms
-            )
-            if self.feature_level < features.LEVEL_CONFIRMATION <= level:
-                self.unconfirmed_members = set(self.member_ids)
-            self.set_feature_level(level)
+        if level <= self.feature_level:
+            return
+
+        revision = self.revision + 1
+        user_names = sorted(self.users.by_name)
+        reserved_keys_for_level(level).migrate_users_and_counters(self.history, self.reserved, user_names, self.wall_ms)
+        if self.feature_level < features.RESERVED_KEYS and level >= features.NO_USER_COPIES:
+            self.history.delete([LEGACY_USERS_PREFIX + name for name in user_names], revision)
+        if self.feature_level < features.LEVEL_CONFIRMATION <= level:
+            self.unconfirmed_members = set(self.member_ids)
+        self.set_feature_level(level)
+        self.delete_obsolete_user_copies()
+
+    def delete_obsolete_user_copies(self) -> None:
+        """Delete the copies under /users/ in one revision, if this feature level has none."""
+        if self.feature_level >= features.NO_USER_COPIES:
+            self.history.delete(find_proven_copies(self.history, self.users.by_name), self.revision + 1)
 
     def set_feature_level(self, level: int) -> None:
         """Switch to the rules of a feature level. The records that it requires must already exist."""
         self.reserved = reserved_keys_for_level(level)
         self.feature_level = level
+        if level >= features.NO_USER_COPIES:
+            self.has_user_copies = False
         if level >= features.ACCOUNTS:
             self.users.attach_accounts(self.users.accounts)

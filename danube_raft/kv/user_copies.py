@@ -1,22 +1,24 @@
-"""The copies of the users' records under /users/, which an operator can turn off from feature level 4 on.
+"""The copies of the users' records under /users/, which exist only below feature level 10.
 
-The prefix is not reserved, so an application may keep its own keys there. No change in this module touches such a key:
+The prefix is not reserved, so an application may keep its own keys there. Below level 10:
 
     /users/NAME is a copy  ⇔  the user NAME has a record with the same value, the key has no lease,
                               and the key was not written after that record
 
-The last condition protects a key to which a client has written the record's value.
+That also matches an application's key if a user later gets the same value. The rise to level 10 therefore deletes a
+copy only if its revision proves that the store wrote it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from danube_raft.kv.history import History
 from danube_raft.kv.record import next_version
+from danube_raft.kv.users import User
 from danube_raft.wire.arguments import LEGACY_USERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey
-from danube_raft.wire.records import LEASE, MOD_REVISION, VALUE
+from danube_raft.wire.records import LEASE, MOD_REVISION, VALUE, VERSION
 
 
 def user_record_keys_to_write(history: History, name: str) -> list[AnyKey]:
@@ -41,6 +43,21 @@ def _has_user_record_copy(history: History, name: str) -> bool:
 def find_user_record_copies(history: History, names: Iterable[str]) -> list[str]:
     """Return the keys of the copies of these users' records, sorted."""
     return [LEGACY_USERS_PREFIX + name for name in sorted(names) if _has_user_record_copy(history, name)]
+
+
+def find_proven_copies(history: History, users: Mapping[str, User]) -> list[str]:
+    """Return the keys of the copies that no application can have written, sorted."""
+    return [LEGACY_USERS_PREFIX + name for name in sorted(users) if _has_proven_copy(history, name, users[name])]
+
+
+def _has_proven_copy(history: History, name: str, user: User) -> bool:
+    if not _has_user_record_copy(history, name):
+        return False
+    record = history.records[USERS_PREFIX + name]
+    if history.records[LEGACY_USERS_PREFIX + name][MOD_REVISION] == record[MOD_REVISION]:
+        return True
+    # No command creates a record with both keys and permissions, so it was migrated from the record of level 1.
+    return record[VERSION] == 1 and bool(user.keys) and bool(user.admin or user.read or user.write)
 
 
 def create_user_record_copies(history: History, names: Iterable[str], wall_ms: int) -> int:

@@ -625,10 +625,6 @@ class NodeDiagnostics(ConsensusDiagnostics, SupervisorDiagnostics, HostDiagnosti
     """For each cluster key of the node, the public key of the client port, in Z85. The active key comes first."""
     admin_keys: Sequence[str]
     """The public keys that the node's cluster key file authorizes as admin, in Z85."""
-    user_copies: int
-    """Number of keys under `/users/` that are copies of user records."""
-    other_users_keys: int
-    """Number of other keys under `/users/`."""
     connection_table: TableUsage
     """Who holds the connections to the client port."""
     read_table: TableUsage

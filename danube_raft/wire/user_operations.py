@@ -66,7 +66,7 @@ class UserCopiesResult(NamedTuple):
 
 
 class UserCopiesOp(AdminWrite[UserCopiesResult], name="user_copies", feature_level=features.OPTIONAL_USER_COPIES):
-    """Turn the copies of user records on or off.
+    """Turn the copies of user records off, or below feature level 10 on.
 
     Result: number of copies of user records that were created or deleted under `/users/`.
     """

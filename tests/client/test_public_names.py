@@ -21,7 +21,7 @@ STORE_METHODS = [
     "close", "compact",
     "compare_and_swap", "connection", "count", "create_user", "delete", "delete_prefix", "demote_member", "diagnostics",
     "digest", "digest_reports", "disable_auth", "disable_user_copies", "election", "enable_auth",
-    "enable_user_copies", "get", "get_bulk", "get_children",
+    "get", "get_bulk", "get_children",
     "get_childrens", "get_many", "get_prefix", "grant_permission", "grant_role", "keys", "largest_prefixes",
     "leadership", "lease",
     "lease_grant", "lease_keep_alive", "lease_keys", "lease_list", "lease_revoke", "lease_time_to_live",

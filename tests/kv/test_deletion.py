@@ -80,7 +80,7 @@ def test_chunked_prefix_delete_skips_reserved_keys():
     while remaining_keys(store, "/"):
         condition, steps = next_chunk(store, "/", 3)
         deleted_total += sum(count for count, *_ in store.execute("txn", (condition,), steps, ())[1])
-    assert deleted_total == 41, "with the copy of the user's record"
+    assert deleted_total == 40
     assert sorted(store.machine.history.records) == [
         "/counters/shop",
         "/danube-raft/counters/shop",

@@ -236,7 +236,7 @@ def test_legacy_user_record_copies_never_overwrite_application_keys(seed):
 
 
 def test_full_store_can_disable_but_not_enable_user_record_copies():
-    store = Driver()
+    store = Driver(level=4)
     store.execute("user_set", "ann", (), ())
     store.execute("alarm", 1, "nospace", True)
     assert store.execute("user_copies", False) == (1,)

@@ -258,7 +258,7 @@ def test_delete_range_excludes_its_end(store):
 
 def test_delete_range_skips_user_records(store):
     store.execute("user_set", "broker", ("/a",), ())
-    assert store.execute("txn", (), (("delete_range", "/"),)) == (True, ((3, None),)), "with the copy of its record"
+    assert store.execute("txn", (), (("delete_range", "/"),)) == (True, ((2, None),))
     assert store.value("/danube-raft/users/broker") is not None
 
 

@@ -1293,20 +1293,12 @@ class MetadataStore(StoreBase):
     def disable_user_copies(self) -> int:
         """Stop copying user records to `/users/`, and delete the existing copies. Needs feature level 4.
 
-        Other keys under `/users/` are not changed. Only clients of release 0.1.0 read the copies, to list the users.
+        A cluster at feature level 10 has no copies, so the call changes nothing there.
 
         Returns:
             The number of deleted copies.
         """
         return self._send(build_request(UserCopiesOp(enabled=False), lambda result: result.changed_count))
-
-    def enable_user_copies(self) -> int:
-        """Copy user records to `/users/` again, except where such a key already exists. Needs feature level 4.
-
-        Returns:
-            The number of created copies.
-        """
-        return self._send(build_request(UserCopiesOp(enabled=True), lambda result: result.changed_count))
 
     # ---------------------------------------------------------------- authentication
 

@@ -332,7 +332,9 @@ class _MachineBuilder:
             repaired_values[COUNTERS_PREFIX + name] = b"%d" % min(max(last_id, stored_id), MAX_INTEGER)
             repaired_values[COUNTER_MARKER_KEYS_PREFIX + name] = b""
         for name, user in users.items():
-            for key in user_record_keys_to_write(history, name):
+            # An existing copy follows its record, and a missing one is not created.
+            record_key = USERS_PREFIX + name
+            for key in user_record_keys_to_write(history, name) if record_key in history.records else [record_key]:
                 repaired_values[key] = None if user is None else user.to_json()
         self._reject_orphaned_reserved_keys(repaired_values)
 

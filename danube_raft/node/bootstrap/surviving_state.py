@@ -178,6 +178,8 @@ def write_store(path: Path, state: SurvivingState, identity: SavedIdentity, conf
         continue_etcd_revisions(state.machine, configuration, jump if state.has_native_origin else None)
     else:
         relocate(state.machine, configuration, jump)
+    # A file in etcd's format is read at a high feature level, even if it was written at a level with copies.
+    state.machine.delete_obsolete_user_copies()
     _write_snapshot(path, state, identity.cluster_id)
     _write_log(path, state, identity)
     AuthMarker(path).write(state.machine.users.accounts.is_enabled)

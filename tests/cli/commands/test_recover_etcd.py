@@ -91,6 +91,23 @@ def test_recover_from_old_backup_never_reissues_ids(recover, tmp_path, through_e
     assert machine.revision == (3 if through_etcd else JUMP.revision_floor)
 
 
+@pytest.mark.parametrize("options", [None, "--bump-revision=0", "--bump-revision=1"], ids=["untouched", "0", "1"])
+@pytest.mark.parametrize("level", [1, 9])
+def test_recover_deletes_user_copies_in_etcd_format(recover, tmp_path, level, options):
+    driver = Driver(level)
+    driver.execute("user_set", "ann", ("/a",), ())
+    driver.execute("user_key_add", "ann", "host", "k" * 40)
+    driver.execute("raise_feature_level", 9)
+    driver.execute("put", "/users/42", b"1")
+    file = write_snapshot_file(tmp_path, driver.machine)
+    assert recover(*((EditableFile(file).save(), options) if options else (file,))).code == 0
+    machine = load_recovered_state(tmp_path)
+    assert (sorted(machine.history.records), machine.has_user_copies) == (
+        ["/danube-raft/users/ann", "/users/42"],
+        False,
+    )
+
+
 def test_counters_start_at_one_after_a_migration_from_etcd(recover, tmp_path):
     assert recover(extract_real_file(tmp_path), "--bump-revision=0").code == 0
     assert load_recovered_state(tmp_path).new_counter_value == 0

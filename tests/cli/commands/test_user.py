@@ -30,6 +30,11 @@ def admin(tmp_path, monkeypatch):
         yield store
 
 
+def test_user_add_writes_nothing_among_application_keys(run, admin):
+    assert (run(*ADD_USER).code, admin.count("/users/")) == (0, 0)
+    assert run("user", "copies", "disable") == (0, "user copies are disabled; copies deleted: 0\n", "")
+
+
 def test_user_add_on_a_full_store_leaves_nothing(run, admin):
     for number in range(3):
         admin.put(f"/k{number}", "x" * 500_000)

@@ -27,7 +27,7 @@ PROCEDURES = [*key_files.PROCEDURES, *members.PROCEDURES, *users.PROCEDURES, *da
 READ_ONLY_COMMANDS = {
     "auth status", "digest", "doctor", "export", "get", "history", "key show", "lease list", "lease show", "ls",
     "node status", "node verify", "quota show", "role list", "role show", "snapshot list", "snapshot save",
-    "snapshot status", "top", "user list", "user show", "user whoami", "watch",
+    "snapshot status", "top", "user copies disable", "user list", "user show", "user whoami", "watch",
 }  # fmt: skip
 STORE_COMMANDS = {
     "bench", "cas", "compact", "delete", "elect", "import", "lease grant", "lease keep-alive", "lease revoke", "lock",

@@ -24,7 +24,6 @@ def reset(store):
     for role in store.roles():
         store.remove_role(role)
     store.set_quota(256 << 20)
-    store.enable_user_copies()
     store.add_role("spare")
     store.add_role("reader")
     store.grant_permission("reader", "read", "/a")
@@ -42,7 +41,6 @@ def read_state(store):
         users=store.users(),
         roles=store.roles(),
         is_auth_enabled=store.auth_status()["enabled"],
-        copy_count=store.count("/users/"),
         files=read_key_files(),
     )
 
@@ -134,8 +132,6 @@ PROCEDURES = [
         "user revoke-role typo reader",
         "user revoke-role app typo",
     ),
-    row("user copies disable", lambda state: state.copy_count == 0),
-    row("user copies enable", lambda state: state.copy_count == 1, given=["user copies disable"]),
     row("role add new", lambda state: "new" in state.roles),
     row("role remove reader", lambda state: list(state.roles) == ["spare"], "role remove typo"),
     row("role grant spare read /b", lambda state: len(state.roles["spare"]) == 1, "role grant typo read /b"),

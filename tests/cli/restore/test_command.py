@@ -15,7 +15,9 @@ import pytest
 
 from danube_raft import Key, MetadataStore, when
 from danube_raft.errors import NoLeader
+from danube_raft.kv import limits
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
+from danube_raft.wire import features
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft_cli.restore import procedure
 from danube_raft_cli.restore.checkpoint import Checkpoint
@@ -238,8 +240,9 @@ def test_preview_sums_up_every_user_whose_changes_it_undoes(run, tmp_path, monke
         )
 
 
-def test_restore_tells_a_users_copy_from_an_applications_key(run, other_node, tmp_path):
-    endpoint, store = other_node
+def test_restore_tells_a_users_copy_from_an_applications_key(run, request, tmp_path, monkeypatch):
+    monkeypatch.setattr(limits, "FEATURE_LEVEL", features.NO_USER_COPIES - 1)
+    endpoint, store = request.getfixturevalue("other_node")
     store.set_user("real", read=["/a"])
     store.put("/users/own", store.get("/users/real").raw)
     revision, backup = str(store.revision()), str(tmp_path / "backup.snap")

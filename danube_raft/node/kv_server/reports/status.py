@@ -6,7 +6,6 @@ import operator
 from collections.abc import Callable
 from typing import Final, cast
 
-from danube_raft.kv.user_copies import find_user_record_copies
 from danube_raft.node.handler import KV
 from danube_raft.node.histogram import Histogram, Samples
 from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
@@ -17,9 +16,6 @@ from danube_raft.node.kv_server.reports.tables import TableReporter
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.system.host import Host
 from danube_raft.version import __version__, describe_interpreter
-from danube_raft.wire import features
-from danube_raft.wire.arguments import LEGACY_USERS_PREFIX
-from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.client import OP
 from danube_raft.wire.cluster_operations import DiagnosticsResult, StatusResult
 from danube_raft.wire.local import StatusReply, StatusRequest
@@ -136,24 +132,10 @@ class StatusService(Service):
             **self._host.facts(),
             **self._access.report_public_keys(),
             **self._tables.report(now),
-            **self._count_keys_under_users_prefix(),
             **self._memory.watches.report(now),
             "memory_left_bytes": memory_limit.free_bytes if memory_limit else None,
             "connections_max": self._replica.config.connections_max,
             "requests": self._activity_samples.report(now),
-        }
-
-    def _count_keys_under_users_prefix(self) -> NodeDiagnostics:
-        """Count the keys under /users/. At feature level 1, the prefix holds the records themselves."""
-        machine = self._replica.machine
-        if machine.feature_level < features.RESERVED_KEYS:
-            return {}
-        copied_user_record_count = 0
-        if machine.has_user_copies:
-            copied_user_record_count = len(find_user_record_copies(machine.history, machine.users.by_name))
-        return {
-            "user_copies": copied_user_record_count,
-            "other_users_keys": machine.history.count(*prefix_range(LEGACY_USERS_PREFIX)) - copied_user_record_count,
         }
 
     def build_status(self, consensus_status: ConsensusStatus, now: int) -> NodeStatus:
