@@ -22,7 +22,6 @@ Record fields support comparison operators, and transactions can be nested:
 from __future__ import annotations
 
 import sys
-import warnings
 from collections.abc import Callable, Sequence
 from operator import index
 from typing import (
@@ -39,6 +38,7 @@ from typing import (
     overload,
 )
 
+from danube_raft.client.discarded_call import is_result_discarded
 from danube_raft.client.record import PutResult, Record, UnopenedLeaseId, decode_record, lease_id
 from danube_raft.client.value import Codec
 from danube_raft.errors import InvalidArgument, Uncertain
@@ -87,21 +87,35 @@ def _defer_encoding(value: Any) -> bytes:
     return cast("bytes", UnencodedValue(value))
 
 
-_TRUTH_TEST_WARNING = (
-    "a transaction condition is always true in Python, so `and`, `or`, `not` and `5 < key.version < 9` drop a "
-    "condition, and `if` does not evaluate it. Write when(a, b) for `a and b`, when(key.version > 5, key.version < 9) "
-    "for a range, when(a).then(step).otherwise(when(b).then(step)) for `a or b`, and when(a).otherwise(step) for "
-    "`not a`. Instead of `if`, test store.txn(when(a)).held, lock.check() or `a is not None`"
+_CONDITION_TRUTH_MESSAGE = (
+    "a transaction condition has no truth value, because only the cluster evaluates it. Write when(a, b) for "
+    "`a and b`, when(key.version > 5, key.version < 9) for a range, when(a).then(step).otherwise(when(b).then(step)) "
+    "for `a or b`, and when(a).otherwise(step) for `not a`. Instead of `if`, test store.txn(when(a)).held, "
+    "lock.check() or `a is not None`"
 )
+_STEP_TRUTH_MESSAGE = (
+    "a transaction or step has no truth value, because only the cluster runs it. Write then(a, b) for `a and b`. "
+    "Instead of `if`, test its result, such as store.txn(txn).held or store.get(name), or `step is not None`"
+)
+_FIELD_TRUTH_MESSAGE = (
+    "a field of a transaction's key has no truth value, because only the cluster reads it. Compare it in a condition, "
+    "such as when(key.version > 0), or test the record that store.get(name) returns"
+)
+_FORMATTING_MODULES = ("json.encoder", "pprint")
+"""These test the truth of any tuple, to find out whether it is empty."""
 
 
-def _warn_of_truth_test() -> None:
-    """Warn at the line that has called `__bool__`. An error would break programs that use `if condition:`."""
+def _reject_truth_test(message: str) -> None:
+    """Raise TypeError for the tuple whose `__bool__` calls this function, unless it is only being formatted."""
     caller_frame = sys._getframe(1).f_back  # noqa: SLF001 -- documented, and `inspect` is slow to import
-    caller_module = "" if caller_frame is None else str(caller_frame.f_globals.get("__name__"))
-    # Modules such as `pprint` and `json` test the truth of any tuple, to find out whether it is empty.
-    if caller_module.partition(".")[0] not in sys.stdlib_module_names:
-        warnings.warn(_TRUTH_TEST_WARNING, RuntimeWarning, stacklevel=3)
+    if caller_frame is None or caller_frame.f_globals.get("__name__") not in _FORMATTING_MODULES:
+        raise TypeError(message)
+
+
+def _build_lost_steps_error(method_name: str) -> TypeError:
+    return TypeError(
+        f"{method_name}() returns a new transaction, so these steps would be lost: write txn = txn.{method_name}(step)"
+    )
 
 
 class Condition(NamedTuple):
@@ -110,8 +124,8 @@ class Condition(NamedTuple):
     `Key`, `Keys` and `Prefix` create conditions. `Key.has` and `Lock.fence` return sequences of conditions, so add them
     to a `list[Condition]` with `*` or `extend`.
 
-    Only the cluster evaluates a condition. In Python it is always true, so `and`, `or`, `not`, `if` and chained
-    comparisons issue a `RuntimeWarning`. To require several conditions, pass each of them to `when`.
+    Only the cluster evaluates a condition, so `and`, `or`, `not`, `if` and chained comparisons raise `TypeError`. To
+    require several conditions, pass each of them to `when`.
     """
 
     # mypy infers the type of `[key.exists(), lock.fence]` from the items of both tuples. With any field type but `Any`,
@@ -124,7 +138,7 @@ class Condition(NamedTuple):
     """End of the range `[key, end)`. None means a single key, and an empty end means no upper bound."""
 
     def __bool__(self) -> bool:
-        _warn_of_truth_test()
+        _reject_truth_test(_CONDITION_TRUTH_MESSAGE)
         return True
 
     def to_wire(self, codec: Codec) -> WireCondition:
@@ -143,12 +157,12 @@ class Condition(NamedTuple):
 
 
 class _Conditions(tuple[Condition, ...]):
-    """The result of `Key.has` and `Lock.fence`: a tuple that warns of a truth test, as a single condition does."""
+    """The result of `Key.has` and `Lock.fence`: a tuple that rejects a truth test, as a single condition does."""
 
     __slots__ = ()
 
     def __bool__(self) -> bool:
-        _warn_of_truth_test()
+        _reject_truth_test(_CONDITION_TRUTH_MESSAGE)
         return len(self) > 0
 
     def __add__(self, other: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -161,7 +175,7 @@ class Step(Generic[ResultT_co]):
     """One operation of a transaction. Index the `Outcome` with the step to get its result.
 
     `Key`, `Keys`, `Prefix` and `Counter` create steps. In annotations, `Step[int]` is a step whose result is an `int`,
-    and `Step` is any step.
+    and `Step` is any step. A truth test, as in `a and b`, raises `TypeError`.
     """
 
     __slots__ = ("arguments", "name", "read")
@@ -180,6 +194,9 @@ class Step(Generic[ResultT_co]):
         return self.name, *[
             codec.encode(argument.value) if type(argument) is UnencodedValue else argument for argument in arguments
         ]
+
+    def __bool__(self) -> bool:
+        raise TypeError(_STEP_TRUTH_MESSAGE)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
         """Return the step itself, so that the original steps can index a copy of an outcome."""
@@ -286,6 +303,9 @@ class Field:
 
     def __gt__(self, expected: Any) -> Condition:
         return self._build_condition(">", expected)
+
+    def __bool__(self) -> bool:
+        raise TypeError(_FIELD_TRUTH_MESSAGE)
 
     __hash__ = None  # type: ignore[assignment]
 
@@ -533,6 +553,8 @@ class Txn(NamedTuple):
 
     Conditions and steps refer to their values without copying them. A client encodes all values of both branches once
     per run, when `txn` or `txn_many` receives the transaction. Later changes to a value affect only later runs.
+
+    `then` and `otherwise` raise `TypeError` if their result is discarded, and so does a truth test.
     """
 
     conditions: tuple[Condition, ...] = ()
@@ -542,12 +564,20 @@ class Txn(NamedTuple):
     else_steps: tuple[Step[Any], ...] = ()
     """The steps of the `otherwise` branch."""
 
+    def __bool__(self) -> bool:
+        _reject_truth_test(_STEP_TRUTH_MESSAGE)
+        return True
+
     def then(self, *steps: Step[Any] | Txn) -> Txn:
         """Return a copy that also runs these steps or nested transactions if all conditions hold."""
+        if is_result_discarded("then"):
+            raise _build_lost_steps_error("then")
         return Txn(self.conditions, self.steps + _as_steps(steps), self.else_steps)
 
     def otherwise(self, *steps: Step[Any] | Txn) -> Txn:
         """Return a copy that also runs these steps or nested transactions if any condition fails."""
+        if is_result_discarded("otherwise"):
+            raise _build_lost_steps_error("otherwise")
         return Txn(self.conditions, self.steps, self.else_steps + _as_steps(steps))
 
     def to_wire(self, codec: Codec) -> TxnOp:
@@ -628,7 +658,7 @@ def when(*conditions: Condition | Sequence[Condition]) -> Txn:
 
     Args:
         *conditions: Conditions, or sequences of conditions, that must all hold for the `then` branch to run. Without
-            conditions, the `then` branch always runs. Separate them with commas: `and`, `or` and `not` do not work.
+            conditions, the `then` branch always runs. Separate them with commas.
     """
     flat_conditions: list[Condition] = []
     for condition in conditions:

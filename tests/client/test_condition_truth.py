@@ -1,4 +1,4 @@
-"""A truth test of a condition warns at the application's line and keeps its result. Nothing else warns."""
+"""A truth test of a part of a transaction raises TypeError, and so does a discarded branch. Nothing else does."""
 
 import copy
 import dataclasses
@@ -7,9 +7,7 @@ import logging
 import pickle
 import pprint
 import reprlib
-import subprocess
-import sys
-from unittest import mock
+from unittest import TestCase, mock
 
 import pytest
 
@@ -21,37 +19,77 @@ ABSENT = KEY.is_absent()
 
 
 @pytest.mark.parametrize(
-    ("expression", "result"),
+    ("expression", "remedy"),
     [
-        (lambda: FENCE and ABSENT, ABSENT),
-        (lambda: ABSENT and FENCE, FENCE),
-        (lambda: ABSENT or FENCE, ABSENT),
-        (lambda: FENCE + KEY.has(version=1) and ABSENT, ABSENT),
-        (lambda: copy.deepcopy(FENCE) and ABSENT, ABSENT),
-        (lambda: 5 < KEY.version < 9, KEY.version < 9),
-        (lambda: not Prefix("/").is_empty(), False),
-        (lambda: "held" if FENCE else "lost", "held"),
+        (lambda: FENCE and ABSENT, "when(a, b)"),
+        (lambda: ABSENT and FENCE, "when(a, b)"),
+        (lambda: ABSENT or FENCE, "`a or b`"),
+        (lambda: FENCE + KEY.has(version=1) and ABSENT, "when(a, b)"),
+        (lambda: copy.deepcopy(FENCE) and ABSENT, "when(a, b)"),
+        (lambda: 5 < KEY.version < 9, "for a range"),
+        (lambda: not Prefix("/").is_empty(), "`not a`"),
+        (lambda: "held" if FENCE else "lost", "lock.check()"),
+        (lambda: all([ABSENT]), "when(a, b)"),
+        (lambda: TestCase().assertTrue(ABSENT), "when(a, b)"),  # noqa: PT009 -- a caller in the standard library
+        (lambda: KEY.put(1) and KEY.get(), "then(a, b)"),
+        (lambda: 1 if KEY.get() else 0, "store.get(name)"),
+        (lambda: when(ABSENT).then(KEY.put(1)) and KEY.get(), "then(a, b)"),
+        (lambda: 1 if KEY.version else 0, "when(key.version > 0)"),
+        (lambda: not Prefix("/").value, "when(key.version > 0)"),
     ],
 )
-def test_truth_test_warns_at_its_line_and_keeps_its_result(expression, result):
-    with pytest.warns(RuntimeWarning, match=r"Write when\(a, b\)") as caught:
-        assert expression() == result
-    assert [(warning.filename, warning.lineno) for warning in caught] == [
-        (__file__, expression.__code__.co_firstlineno)
-    ]
+def test_truth_test_raises_with_remedy(expression, remedy):
+    with pytest.raises(TypeError, match="has no truth value") as raised:
+        expression()
+    assert remedy in str(raised.value)
 
 
-@pytest.mark.slow
-def test_warning_is_shown_by_default_in_an_imported_module(tmp_path):
-    (tmp_path / "service.py").write_text("from danube_raft import Key\nKey('/a').exists() and 1\n")
-    program = f"import sys; sys.path[:0] = {[str(tmp_path), *sys.path]!r}; import service"
-    run = subprocess.run([sys.executable, "-I", "-c", program], capture_output=True, text=True, timeout=60, check=True)
-    assert "service.py:2: RuntimeWarning" in run.stderr
+def test_bool_as_condition_is_rejected_with_remedy():
+    with pytest.raises(errors.InvalidArgument, match=r"not False\. To negate"):
+        when(False)
 
 
-def test_negated_condition_is_rejected_with_remedy():
-    with pytest.warns(RuntimeWarning), pytest.raises(errors.InvalidArgument, match=r"not False\. To negate"):
-        when(not ABSENT)
+@pytest.mark.parametrize("step", [KEY.get(), when(ABSENT).then(KEY.get())], ids=["step", "txn"])
+def test_step_can_be_handled_as_data(step):
+    assert logging.LogRecord("app", logging.INFO, "", 0, "%s", (step,), None).getMessage() == repr(step)
+    assert pprint.pformat([step], width=10)
+    assert step in {step}
+    assert [None, KEY.delete(), step].index(step) == 2
+    assert mock.call(step) == mock.call(step)
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "txn.then(step)",
+        "txn.otherwise(step)",
+        "txn.then(*[step])",
+        "txn.then(step).otherwise(step)",
+        "(txn\n.then(step)\n.otherwise(step))",
+        "(txn\n.then(*[step]))",
+        "for _ in range(2): txn.then(step)",
+        "txn.steps or txn.then(step)",
+        "for _ in range(2):\n txn.then(step) if txn.conditions else None\n count = 1",
+        "def add(): [txn][0].then(step)\nadd()",
+    ],
+)
+def test_discarded_branch_raises(statement):
+    code = compile(statement, "app", "exec")
+    # The interpreter specializes code that runs often.
+    for _ in range(100):
+        with pytest.raises(TypeError, match=r"write txn = txn\.(then|otherwise)\(step\)"):
+            exec(code, {"txn": when(ABSENT), "step": KEY.get()})
+
+
+def test_shared_base_can_be_extended_and_its_extensions_dropped():
+    base, steps = when(FENCE), [KEY.get(), KEY.delete()]
+    txns = [base.then(step) for step in steps]
+    txns.append(base.then(*steps))
+    txns.extend(map(base.then, steps))
+    txns.append(base.then(*steps) if steps else base)
+    _ = base.otherwise(*steps)
+    assert [len(txn.steps) for txn in txns] == [1, 1, 2, 1, 1, 2]
+    assert (base.steps, base.else_steps) == ((), ())
 
 
 @dataclasses.dataclass(frozen=True)
@@ -61,7 +99,7 @@ class Plan:
 
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("guard", [ABSENT, FENCE], ids=["condition", "fence"])
-def test_handling_a_condition_as_data_does_not_warn(guard):
+def test_condition_can_be_handled_as_data(guard):
     assert logging.LogRecord("app", logging.INFO, "", 0, "%s", (guard,), None).getMessage() == repr(guard)
     assert pprint.pformat([guard], width=10)
     assert reprlib.repr(guard)
