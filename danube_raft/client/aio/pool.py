@@ -25,6 +25,7 @@ from danube_raft.client.aio.cancel_scope import CancelScope
 from danube_raft.client.aio.channel import AsyncChannel, resolve_future, sleep_ms
 from danube_raft.client.aio.permits import AsyncPermits
 from danube_raft.client.aio.subscriber import Subscriber, finish_calls
+from danube_raft.client.aio.watch_start import WriteBarrier
 from danube_raft.client.aio.window import LIGHT_LOAD, Window
 from danube_raft.client.core.call import SERIAL_WINDOW_FULL_MESSAGE, Call
 from danube_raft.client.core.callback import get_callback_timer
@@ -85,6 +86,7 @@ class AsyncPool:
         """The writes in `prepare_write`, which a new write must not overtake."""
         self._preparation_permits = AsyncPermits(sys.maxsize)
         """A write takes all of them while it prepares, and one to wait for the preparation of an earlier write."""
+        self.write_barrier = WriteBarrier()
         self._write_permits = Window(MAX_WRITE_PERMITS)
         self.serial_permits = AsyncPermits(limits.SESSION_SERIAL_WINDOW)
         self._permits_by_op = {
@@ -171,6 +173,8 @@ class AsyncPool:
         is_write = needs_deduplication_serial(op) and not single_attempt
 
         if is_write:
+            if self.write_barrier.is_closed and op not in RENEWAL_OPS:
+                await self.write_barrier.wait(timeout_ms)
             window = self._write_permits
             extra_count = estimate_size(args) // BYTES_PER_WRITE_PERMIT
             # A small write saves the call of `min`.
@@ -250,6 +254,8 @@ class AsyncPool:
         """Drive a pipeline until it has results to report."""
         loop = self.check_usable()
         multiplexer = self.channel.multiplexer
+        if self.write_barrier.is_closed:
+            await self.write_barrier.wait(pipeline.timeout_ms)
 
         self._in_flight_count += 1
         try:

@@ -1,14 +1,15 @@
 """A watch as an asynchronous iterator of events. `core/watch_connection.py` handles the socket.
 
-There is no background task: the iterating task does the I/O. Cancelling it during a wait loses no events, and the next
-iteration resumes at the same position. Any task may call `aclose`, which wakes the waiting task and closes the sockets
-once that task has stopped using them. The sockets are also closed when the watch is garbage-collected.
+Once the watch has started (`watch_start.py`), the iterating task does the I/O. Cancelling it during a wait loses no
+events, and the next iteration resumes at the same position. Any task may call `aclose`, which wakes the waiting task
+and closes the sockets once that task has stopped using them. The sockets are also closed when the watch is
+garbage-collected.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from functools import partial
 from typing import Any, Self, TypeVar
@@ -16,10 +17,12 @@ from weakref import ReferenceType, finalize, ref
 
 from danube_raft.client.aio.channel import resolve_future, run_in_thread
 from danube_raft.client.aio.pool import AsyncPool
+from danube_raft.client.aio.watch_start import WatchStart
 from danube_raft.client.core.callback import call_soon
 from danube_raft.client.core.link import YIELD_TO_LOOP, Connect, ForkGuard, Steps, Wait, now_ms, yield_control
 from danube_raft.client.core.watch_connection import WatchConnection
 from danube_raft.client.record import Event
+from danube_raft.errors import Rejected
 
 T = TypeVar("T")
 
@@ -27,9 +30,10 @@ T = TypeVar("T")
 class AsyncWatch:
     """An asynchronous iterator of events in revision order, without gaps or duplicates.
 
-    Create a watch with `AsyncMetadataStore.watch` or `list_and_watch`, and iterate over it or call `changes`. It starts
-    when it is first awaited, entered or iterated, reconnects automatically, and runs until `aclose` is called. Only one
-    task reads at a time, and other readers wait.
+    Create a watch with `AsyncMetadataStore.watch` or `list_and_watch`, and iterate over it or call `changes`. It
+    delivers every write that this client sends after creating it. Once it has been awaited or entered, it also delivers
+    every later write of other clients. It reconnects automatically, and runs until `aclose` is called. Only one task
+    reads at a time, and other readers wait.
 
     Raises:
         Compacted: The next revision has been compacted. `details` is the compaction revision.
@@ -40,7 +44,7 @@ class AsyncWatch:
     def __init__(
         self,
         pool: AsyncPool,
-        open_connection: Callable[[Connect, int | None], Awaitable[WatchConnection]],
+        open_connection: Callable[[Connect, int | None], Coroutine[Any, Any, WatchConnection]],
         from_revision: int | None,
     ) -> None:
         pool.owner.check_usable()
@@ -52,6 +56,14 @@ class AsyncWatch:
         self._runner = _StepRunner()
         self._lock = asyncio.Lock()
         pool.register(self)
+
+        self._start: WatchStart | None = None
+        if from_revision is None:
+            self._start = WatchStart(pool.write_barrier, partial(open_connection, pool.connect, None))
+            # Outside the client's event loop, the first write or iteration starts the watch.
+            with suppress(RuntimeError, Rejected):
+                pool.check_loop()
+                self._start.run()
 
     # ---------------------------------------------------------------- for the caller
 
@@ -114,6 +126,8 @@ class AsyncWatch:
             self._connection.closed = True
         self._runner.wake()
         self._pool.unregister(self)
+        if self._start is not None:
+            await self._start.cancel()
         # If this task is cancelled here, the task that holds the lock still closes the sockets.
         async with self._lock:
             self._release_connection()
@@ -151,7 +165,16 @@ class AsyncWatch:
         """Return the connection, starting it if necessary, or None if the watch is closed."""
         if self._connection is None and not self._closed:
             self._pool.check_usable()
-            self._connection = await self._open_connection(self._pool.connect, self._from_revision)
+            if self._start is None:
+                self._connection = await self._open_connection(self._pool.connect, self._from_revision)
+            else:
+                task = self._start.run()
+                # The start continues if this task is cancelled.
+                await asyncio.wait([task])
+                self._start = None
+                if self._closed:
+                    return None
+                self._connection = task.result()
             self._connection.wake = partial(_end_wait, ref(self._runner))
             self._connection.log_warning = partial(call_soon, self._connection.log_warning)
             finalize(self, _release_connection, self._pool.owner, self._connection).atexit = False

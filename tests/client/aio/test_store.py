@@ -295,14 +295,14 @@ async def test_cancelled_aclose_fails_requests_in_flight(node):
 # ---------------------------------------------------------------- watches and handles
 
 
-async def test_watch_starts_when_awaited_entered_or_iterated(node):
+async def test_watch_starts_when_created_and_subscribes_when_iterated(node):
     async with AsyncMetadataStore(node.endpoint) as store:
         awaited_watch, entered_watch, iterated_watch = (store.watch("/a/") for _ in range(3))
         assert awaited_watch.revision == 0
         assert (await awaited_watch) is awaited_watch
         await store.put("/a/1", 1)
         async with entered_watch:
-            assert (awaited_watch.revision, entered_watch.revision, iterated_watch.revision) == (1, 2, 0)
+            assert (awaited_watch.revision, entered_watch.revision, iterated_watch.revision) == (1, 1, 0)
         assert store.watch("/a/", from_revision=9).revision == 8
         next_event = asyncio.create_task(anext(aiter(iterated_watch)))
         await until(node, lambda: node.streams)
@@ -422,7 +422,7 @@ async def test_watch_closed_while_starting_never_subscribes(node):
         await asyncio.to_thread(node.release)
         assert await asyncio.wait_for(task, LIMIT_S) == []
         await asyncio.wait_for(close_task, LIMIT_S)
-        assert watch._connection.closed
+        assert watch._connection is None
     assert not node.requests_for("watch")
 
 
