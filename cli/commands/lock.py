@@ -21,7 +21,7 @@ from ..options import (
     parse_text_argument,
     with_settings,
 )
-from ..output import Format, escape_controls, fail, format_value, show, value_to_json, warn
+from ..output import Format, escape_controls, fail, format_value, show, value_to_json
 from .kv import encode_value_argument
 
 if TYPE_CHECKING:
@@ -151,32 +151,21 @@ def _dispatch_lock_command(
 
 def _show_holder(settings: Settings, name: str, should_force_release: bool) -> None:
     """Show the holder of the lock. With `should_force_release`, also delete the holder's key."""
-    from danube_raft.client.record import sort_lock_queue
-    from danube_raft.wire.lock_keys import is_ordinary_record
+    from danube_raft.client.record import check_lock_waiters, sort_lock_queue
 
     with settings.store() as store:
         queue = sort_lock_queue(name, store.get_prefix(f"{name}/", consistency="linearizable"))
         if not queue:
             fail(f"lock {name!r} is not held", NOT_FOUND)
+        check_lock_waiters(name, queue[:1])
         if should_force_release:
             _delete_holder(store, name, queue[0])
-        elif is_ordinary_record(queue[0].key, queue[0].lease):
-            warn(f"the key {queue[0].key!r} is an ordinary record, which blocks the lock: use another lock name")
     _print_holder(queue[0], len(queue) - 1, settings.format(), was_released=should_force_release)
 
 
 def _delete_holder(store: MetadataStore, name: str, holder: Record) -> None:
-    """Delete the holder's key, unless it is an ordinary record that only looks like a waiter, such as /orders/1001."""
     from danube_raft import Key, when
-    from danube_raft.wire.lock_keys import is_ordinary_record
 
-    if is_ordinary_record(holder.key, holder.lease):
-        reason = "is not named after its lease" if holder.lease else "has no lease"
-        fail(
-            f"cannot break lock {name!r}: the key {holder.key!r} {reason}, so it is an ordinary record. Use another "
-            "name for the lock, or remove the record with `danube-raft delete`",
-            FAILED,
-        )
     key = Key(holder.key)
     # A holder that has only written a new value is still the same holder.
     is_same_holder = key.has(create_revision=holder.create_revision, lease=holder.lease)

@@ -10,9 +10,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
+from functools import partial
 from operator import index
 from typing import Any, Final, Generic, NamedTuple, SupportsIndex, TypeVar
 
+from danube_raft.client.lost_edit import IMMUTABLE_TYPES, LOST_EDIT_MESSAGE, add_copy
 from danube_raft.client.state import HOW_TO_OPEN
 from danube_raft.client.value import JSON, Codec
 from danube_raft.errors import InvalidArgument
@@ -20,7 +22,7 @@ from danube_raft.wire import client as wire
 from danube_raft.wire.byte_key import key_from_msgpack_value
 from danube_raft.wire.codec import WireArray, as_named_tuple, new_tuple
 from danube_raft.wire.key_operations import PutOpResult
-from danube_raft.wire.lock_keys import is_waiter
+from danube_raft.wire.lock_keys import is_ordinary_record, is_waiter
 from danube_raft.wire.records import WireEvent, WireRecord
 
 WatchT = TypeVar("WatchT")
@@ -32,8 +34,14 @@ RECORD_OVERHEAD_BYTES: Final = 500
 """Memory overhead of a record in addition to its key and value, measured in a mirror of 100,000 records."""
 
 
+class _ValueCopies:
+    """Holds the latest results of `value`. They are no field, so a record's copies and pickles do not have them."""
+
+    __slots__ = ("_value_copies",)
+
+
 @dataclass(frozen=True, slots=True)
-class Record:
+class Record(_ValueCopies):
     """A key with its value and metadata at some revision. Records are equal if all their stored fields are equal.
 
     To construct a record in a test: `Record("/topics/orders", b'{"partitions":3}', 5, 5, 1, 0, 0)`.
@@ -61,9 +69,21 @@ class Record:
     def value(self) -> Any:
         """The decoded value, or None if `raw` is None. Raises `InvalidArgument` if decoding fails.
 
-        Each access decodes `raw` again. To modify the value or to use it repeatedly, assign it to a variable.
+        Each access returns a new copy, so assign it to a variable to edit it. After an edit that no variable holds, as
+        in `record.value["n"] = 6`, the next access raises `TypeError`.
         """
-        return None if self.raw is None else self.codec.decode(self.raw)
+        if self.raw is None:
+            return None
+        value = self.codec.decode(self.raw)
+        if type(value) in IMMUTABLE_TYPES:
+            return value
+
+        old_copies = getattr(self, "_value_copies", ())
+        copies = add_copy(old_copies, value, partial(self.codec.decode, self.raw)) if old_copies else (value,)
+        object.__setattr__(self, "_value_copies", copies or ())
+        if copies is None:
+            raise TypeError(f"cannot read the value of {self.key!r}: {LOST_EDIT_MESSAGE}")
+        return value
 
     @property
     def memory_bytes(self) -> int:
@@ -115,6 +135,20 @@ class Event:
             Record.of(record, codec),
             decode_record(previous, codec),
         )
+
+
+def copy_record(record: Record) -> Record:
+    """Return an equal record for another reader, whose edits of `value` then concern only that reader."""
+    return Record(
+        record.key,
+        record.raw,
+        record.create_revision,
+        record.mod_revision,
+        record.version,
+        record.lease,
+        record.created_at_ms,
+        record.codec,
+    )
 
 
 def decode_record(fields: WireRecord | None, codec: Codec) -> Record | None:
@@ -279,6 +313,16 @@ def sort_lock_queue(name: str, records: Sequence[Record]) -> list[Record]:
     """Select the waiters from the records under a lock's name, in queue order. The first waiter is the holder."""
     waiters = [with_waiter_codec(record) for record in records if is_waiter(name + "/", record.key, record.lease)]
     return sorted(waiters, key=lambda record: (record.create_revision, record.key))
+
+
+def check_lock_waiters(name: str, waiters: Sequence[Record]) -> None:
+    """Raise InvalidArgument if a waiter is data. It cannot be skipped, because other clients wait for it."""
+    for waiter in waiters:
+        if is_ordinary_record(waiter.key, waiter.lease):
+            raise InvalidArgument(
+                f"cannot use {name} as a lock or election: {waiter.key} is an ordinary key, which clients count as a "
+                "waiter. Use a name that has no data under it, or delete that key"
+            )
 
 
 class UnopenedLeaseId(int):

@@ -17,8 +17,9 @@ import re
 
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID, MAX_LEASE_ID
 
-_UNMISTAKABLE_LEASE_ID = re.compile(r"[0-9]+|1[0-9a-f]{13}")
-"""A decimal ID, or a hexadecimal ID from 2^52 to 2^53 - 1, the range in which the etcd port generates IDs."""
+_GENERATED_ETCD_LEASE_ID = re.compile(r"1[0-9a-f]{13}")
+"""A hexadecimal ID from 2^52 to 2^53 - 1, the range in which the etcd port generates IDs."""
+_UNMISTAKABLE_LEASE_ID = re.compile(rf"[0-9]+|{_GENERATED_ETCD_LEASE_ID.pattern}")
 
 
 def is_waiter(prefix: str, key: str | bytes, lease: int) -> bool:
@@ -38,7 +39,11 @@ def ends_with_lease_id(key: str | bytes, lease: int) -> bool:
 
 def is_ordinary_record(waiter_key: str, lease: int) -> bool:
     """Whether a waiter is data whose name ends with a number, such as `/orders/1001`, and not the key of a client."""
-    return not lease or (waiter_key.rpartition("/")[2].isdecimal() and not ends_with_lease_id(waiter_key, lease))
+    if not lease:
+        return True
+    # After Go's `ResumeElection`, a candidate's key is named after its former lease.
+    is_etcd_waiter = _GENERATED_ETCD_LEASE_ID.fullmatch(waiter_key.rpartition("/")[2]) is not None
+    return not (is_etcd_waiter or ends_with_lease_id(waiter_key, lease))
 
 
 def is_key_collision(key: str | bytes, attached_lease: int, joining_lease: int) -> bool:

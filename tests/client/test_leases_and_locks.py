@@ -150,12 +150,58 @@ def test_lock_timeout_leaves_no_queue_entry(danube_store):
 
 def test_lock_timeout_names_blocking_key(danube_store, monkeypatch):
     monkeypatch.setattr(async_lease, "HOLDER_LOOKUP_TIMEOUT_MS", 20_000)
-    with danube_store.lock("/orders/nested"), danube_store.lock("/orders") as held_lock:
+    with (
+        danube_store.lock("/orders/nested"),
+        danube_store.lock("/orders") as held_lock,
+        pytest.raises(errors.Timeout, match=f"within 0 ms: it is held by the key {held_lock.key}$"),
+    ):
+        danube_store.lock("/orders", wait_ms=0).open()
+
+
+@pytest.mark.parametrize("kind", ["permanent", "ttl", "leased"])
+def test_ordinary_key_under_lock_name_is_an_error_that_leaves_no_waiter(danube_store, kind):
+    with danube_store.lease() as lease:
+        if kind == "ttl":
+            danube_store.put_with_ttl("/orders/1001", "paid", 600_000)
+        else:
+            danube_store.put("/orders/1001", "paid", lease=lease if kind == "leased" else 0)
+        election = danube_store.election("/orders")
+        requests = [
+            election.leader,
+            election.campaign("b1").open,
+            danube_store.lock("/orders").open,
+            danube_store.lock("/orders", wait_ms=0).open,
+        ]
+        for request in requests:
+            with pytest.raises(errors.InvalidArgument, match="/orders/1001 is an ordinary key"):
+                request()
+            assert danube_store.keys("/orders/") == ["/orders/1001"]
+
+
+def test_ordinary_key_behind_the_holder_fails_only_later_waiters(danube_store):
+    election = danube_store.election("/orders")
+    with election.campaign("b1") as leader:
         danube_store.put("/orders/1001", "paid")
-        with pytest.raises(errors.Timeout, match=f"within 0 ms: it is held by the key {held_lock.key}$"):
-            danube_store.lock("/orders", wait_ms=0).open()
-    with pytest.raises(errors.Timeout, match="blocked by the key /orders/1001, which is an ordinary record"):
-        danube_store.election("/orders").campaign("b1", wait_ms=10).open()
+        with pytest.raises(errors.InvalidArgument, match="/orders/1001 is an ordinary key"):
+            election.campaign("b2").open()
+        assert election.leader().value == "b1"
+        leader.check()
+
+
+@pytest.mark.slow
+def test_lock_on_full_prefix_names_an_ordinary_key(danube_store):
+    danube_store.put_many((f"/orders/{number}", "paid") for number in range(2_500))
+    with pytest.raises(errors.InvalidArgument, match=r"/orders/\d+ is an ordinary key"):
+        danube_store.lock("/orders").open()
+
+
+@pytest.mark.parametrize("segment", ["{:x}", "10000000000abc", "10000000000123"], ids=["own", "resumed", "digits"])
+def test_waiter_of_etcd_client_is_no_ordinary_key(danube_store, segment):
+    with danube_store.lease() as lease:
+        danube_store.put(f"/jobs/{segment.format(lease.id)}", "b1", lease=lease)
+        assert danube_store.election("/jobs").leader().value == "b1"
+        with pytest.raises(errors.Timeout, match="it is held by the key"):
+            danube_store.lock("/jobs", wait_ms=0).open()
 
 
 def test_lock_times_out_if_its_holder_cannot_be_read(danube_store, monkeypatch):

@@ -314,4 +314,4 @@ def test_mirror_accepts_bytes_prefix_and_key(danube_store):
     with danube_store.mirror(b"/t/") as mirror:
         assert list(mirror.copy(b"/t/\xff")) == [b"/t/\xff"]
         assert list(mirror.copy(b"/t/a")) == ["/t/a"]
-        assert mirror[b"/t/a"] is mirror["/t/a"]
+        assert mirror[b"/t/a"] == mirror["/t/a"]

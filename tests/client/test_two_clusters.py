@@ -4,9 +4,10 @@ import time
 
 import pytest
 
-from danube_raft import MetadataStore, errors
+from danube_raft import MetadataStore, State, errors
 from danube_raft.client.core import call, cluster, watch_protocol
 from danube_raft.wire import client as wire
+from danube_raft.wire.lineage import LINEAGE_COUNT
 from tests.support.client.blocking_store import set_timeout
 from tests.support.client.fake_node import CLUSTER_ID, NODE_ID, OK, TIMEOUT_S, FakeNode, put_event
 from tests.support.nodes.real_node import until
@@ -14,14 +15,17 @@ from tests.support.nodes.real_node import until
 # A store that misses a slow node in its first discovery would select the other cluster.
 pytestmark = pytest.mark.usefixtures("long_attempt_timeout")
 
-OTHER_CLUSTER_ID = CLUSTER_ID + 1
+OTHER_CLUSTER_ID = CLUSTER_ID + LINEAGE_COUNT
+STRANGER_ID = CLUSTER_ID + 1
+RECOVERED_REVISION = 1_000
 
 
 @pytest.fixture
 def other_node():
-    """A node of another cluster, which has no leader yet."""
+    """A node of a recovery of the first cluster, which has no leader yet."""
     with FakeNode() as other_node:
         other_node.cluster_id, other_node.leader = OTHER_CLUSTER_ID, 0
+        other_node.revision = RECOVERED_REVISION - 1
         other_node._put("/k", b'"other"', prev=False)
         yield other_node
 
@@ -72,7 +76,7 @@ def test_client_switches_to_other_cluster_when_current_one_has_no_leader(node, o
         store.put("/k", number)
     switch_clusters(node, other_node)
     assert store.get("/k").value == "other"
-    assert other_node.requests_for("get")[-1][wire.MIN_REVISION] == (OTHER_CLUSTER_ID, 2), (
+    assert other_node.requests_for("get")[-1][wire.MIN_REVISION] == (OTHER_CLUSTER_ID, RECOVERED_REVISION), (
         "revisions of the old cluster are forgotten"
     )
     store.put("/k", "new")
@@ -148,6 +152,7 @@ def test_listing_never_mixes_pages_of_two_clusters(node, other_node, store):
     with listing.watch:
         assert [record.value for record in listing.records] == ["other"] * 5
     other_node.script += [OK, lambda _: other_node._close_port()]
+    node.cluster_id, node.revision = OTHER_CLUSTER_ID + LINEAGE_COUNT, 2 * RECOVERED_REVISION
     node.open_port()
     with pytest.raises(errors.ClusterIdMismatch, match="the client has switched to cluster"):
         store.get_prefix("/a/")
@@ -182,3 +187,86 @@ def test_mirror_switches_from_leaderless_cluster_to_cluster_with_leader(node, ot
         node.set_leader(0, 2)
         other_node.set_leader(NODE_ID, 2)
         until(lambda: mirror["/k"].value == "other", "the records of the other cluster")
+
+
+def replace_with_stranger(node):
+    """Restart the node as an unrelated cluster, whose revision is not behind."""
+    node.close_port()
+    node.cluster_id = STRANGER_ID
+    node.open_port()
+
+
+def test_client_rejects_unrelated_cluster_and_returns_to_its_own(node, open_store):
+    with open_store(node.endpoint) as store:
+        store.put("/k", "mine")
+        node.cluster_id = STRANGER_ID
+        requests = [
+            lambda: store.put("/k", "lost"),
+            lambda: store.get("/k"),
+            lambda: store.get("/k", consistency="stale"),
+            lambda: store.list_and_watch("/"),
+            lambda: store.lease_grant(1_000),
+        ]
+        for request in requests:
+            with pytest.raises(errors.ClusterIdMismatch, match=f"{STRANGER_ID} at {node.endpoint}, which is not a rec"):
+                request()
+        node.cluster_id = CLUSTER_ID
+        assert store.get("/k").value == "mine"
+
+
+def test_client_does_not_follow_stranger_during_an_election(node, other_node, store):
+    other_node.cluster_id = STRANGER_ID
+    store.put("/k", "mine")
+    node.set_leader(0, 2)
+    other_node.set_leader(NODE_ID, 2)
+    node.script.append(errors.NoLeader("electing"))
+    with pytest.raises(errors.ClusterIdMismatch, match="volume is not mounted"):
+        store.put("/k", "lost")
+
+    node.set_leader(NODE_ID, 3)
+    assert store.get("/k").value == "mine"
+    assert other_node.records["/k"][1] == b'"other"'
+
+
+def test_new_client_does_not_guess_between_leaderless_clusters(node, other_node, open_store):
+    other_node.cluster_id = STRANGER_ID
+    node.set_leader(0, 2)
+    other_node.script.append(errors.NoLeader("electing"))
+    with open_store([other_node.endpoint, node.endpoint]) as store:
+        store.put("/k", "mine")
+    assert node.records["/k"][1] == b'"mine"'
+
+
+def test_client_does_not_return_to_replaced_cluster(node, other_node, store):
+    store.put("/k", "old")
+    switch_clusters(node, other_node)
+    assert store.get("/k").value == "other"
+    other_node.close_port()
+    node.open_port()
+    with pytest.raises(errors.ClusterIdMismatch, match="is older than the data that the client has seen"):
+        store.get("/k")
+
+
+def test_client_follows_recovery_that_only_its_status_identifies(node, other_node, store, monkeypatch):
+    """Release 0.11.0 gives a recovered cluster an unrelated ID."""
+    other_node.cluster_id = STRANGER_ID
+    monkeypatch.setattr(other_node, "_status", lambda: ({"replaced_cluster_ids": (5, CLUSTER_ID)},))
+    store.put("/k", "old")
+    switch_clusters(node, other_node)
+    assert store.get("/k").value == "other"
+
+
+@pytest.mark.slow
+def test_mirror_keeps_its_records_beside_unrelated_cluster(node):
+    node._put("/k", b'"mine"', prev=False)
+    with MetadataStore(node.endpoint) as store, store.mirror("/") as mirror:
+        own_records = node.records
+        node.records = {}
+        replace_with_stranger(node)
+        until(lambda: mirror.state is State.SUSPENDED, "the mirror to be suspended")
+        assert mirror["/k"].value == "mine"
+
+        node.records = own_records
+        node.cluster_id = CLUSTER_ID
+        until(lambda: mirror.state is State.CONNECTED, "the mirror to reconnect")
+        assert mirror["/k"].value == "mine"

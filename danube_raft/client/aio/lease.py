@@ -49,7 +49,6 @@ from danube_raft.client.core.operation import (
     lease_grant,
     lease_keep_alive,
     lease_revoke,
-    lock,
     lock_list,
 )
 from danube_raft.client.core.pacing import LAST_TURN_MS
@@ -57,6 +56,7 @@ from danube_raft.client.record import DELETE, Record, UnopenedLeaseId
 from danube_raft.client.state import HOW_TO_OPEN, State, should_report_loss
 from danube_raft.client.transaction import Condition, Key
 from danube_raft.errors import (
+    ClusterIdMismatch,
     DanubeRaftError,
     InvalidArgument,
     LeaseNotFound,
@@ -67,7 +67,6 @@ from danube_raft.errors import (
 )
 from danube_raft.wire.arguments import explain_float
 from danube_raft.wire.byte_key import to_plain_string
-from danube_raft.wire.lock_keys import is_ordinary_record
 
 T = TypeVar("T")
 
@@ -435,7 +434,7 @@ class AsyncLease(AsyncManagedResource):
             return FORKED_MESSAGE
 
         reason = f"it was not renewed for {LOST_TTL_FRACTION * self._ttl_ms / 1_000:.3g} s"
-        if isinstance(self._last_error, PermissionDenied | Unauthenticated):
+        if isinstance(self._last_error, PermissionDenied | Unauthenticated | ClusterIdMismatch):
             return f"{reason}, because the cluster rejected the renewal: {self._last_error.message}"
 
         callback_name, duration_ms = get_callback_timer(self._loop).find_slowest(self._renewed_at)
@@ -549,6 +548,7 @@ class AsyncLock(AsyncLease):
 
         Raises:
             Timeout: The lock was not acquired within `wait_ms`.
+            InvalidArgument: An ordinary key blocks the lock, such as `/orders/1001` for the name `/orders`.
             Rejected: This object has been opened before, or another task is opening it.
         """
         return await self._open_once(self._start, self._name)
@@ -604,8 +604,13 @@ class AsyncLock(AsyncLease):
             # The lease is lost, and its queue position with it. Revoke it, and queue again with a new lease.
             self._mark_lost(self._explain_missed_renewals())
             await asyncio.sleep(RETRY_BACKOFF_MIN_MS / 1_000)
-            with suppress(*TRANSIENT_ERRORS):
+            try:
                 await self._grant()
+            except ClusterIdMismatch:
+                # Unlike an outage, this does not end without an operator.
+                raise
+            except TRANSIENT_ERRORS:
+                pass
 
     async def _explain_holder(self) -> str:
         """Return the end of the timeout's message, which is empty if the key that blocks the lock cannot be read."""
@@ -618,17 +623,18 @@ class AsyncLock(AsyncLease):
         holder = next((held_lock.holder for held_lock in locks if held_lock.name == self._name), None)
         if holder is None or holder.key == self._key:
             return ""
-        if not is_ordinary_record(holder.key, holder.lease):
-            return f": it is held by the key {holder.key}"
-        return f": it is blocked by the key {holder.key}, which is an ordinary record: use another name for the lock"
+        return f": it is held by the key {holder.key}"
 
     async def _wait_in_queue(self, deadline: float) -> bool:
         """Wait for the lock. Returns False on timeout, or if the lease is lost during the wait."""
         delay_ms = RETRY_BACKOFF_MIN_MS
+        is_queued = False
         while self.state is not State.LOST:
             wait_ms = int(max(0, min(LOCK_LONG_POLL_MS, deadline - now_ms())))
             try:
-                queue_position = await self._send(lock(self._name, self._id, wait_ms, self._encoded_value))
+                queue_position = await self._store._wait_for_lock(  # noqa: SLF001 -- internal to the client
+                    self._name, self._id, wait_ms, self._encoded_value, self._cluster_id, is_queued
+                )
             except LeaseNotFound:
                 self._mark_expired()
             except TRANSIENT_ERRORS as error:
@@ -637,6 +643,7 @@ class AsyncLock(AsyncLease):
                 delay_ms = min(2 * delay_ms, MAX_RETRY_BACKOFF_MS)
             else:
                 self._last_error = None
+                is_queued = True
                 if queue_position and not self._loss_reason:
                     self._held_since = now_ms()
                     self._token = queue_position.token

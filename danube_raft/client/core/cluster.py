@@ -1,11 +1,14 @@
 """Cluster selection. No I/O.
 
-A client's endpoints may belong to two clusters, either by mistake or because `node recover` has created a new cluster.
-Every request therefore carries a cluster ID, and nodes of other clusters reject it. Before its first request, and after
-such a rejection, the client polls each endpoint (`leadership_poll`) and applies these rules:
+A client's endpoints may lead to another cluster: by mistake, because `node recover` has created one, or because a node
+has lost its volume and bootstrapped an empty one. Every request therefore carries a cluster ID, and nodes of other
+clusters reject it. Before its first request, and after such a rejection, the client polls each endpoint
+(`leadership_poll`) and applies these rules:
 
-- Only clusters with a leader count. While two clusters have a leader, every request raises ClusterIdMismatch.
-- The client stays with the cluster of its first response until that cluster has no leader and another cluster does.
+- Only clusters with a leader count. The client stays with the cluster of its first response until that cluster has no
+  leader and a *recovery* of it does: a cluster of its lineage (`wire/lineage.py`) whose revision is not behind the
+  client's. The client therefore never returns to a cluster that was replaced.
+- While only other clusters have a leader, or two that the client could use, every request raises ClusterIdMismatch.
 - When the client switches clusters, it forgets the revisions of the old cluster. Writes in flight fail as Uncertain.
 - A partitioned or frozen node serves old state, in which a key may not exist yet. The client therefore starts at a node
   that has a leader, and its first read reflects at least the newest revision that any endpoint reported.
@@ -19,11 +22,16 @@ from typing import NamedTuple
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.session import ClientSession
 from danube_raft.errors import ClusterIdMismatch
+from danube_raft.wire.lineage import is_same_lineage
 
 POLL_TIMEOUT_MS = 1_000
 """If an endpoint does not reply to the poll within this time, its cluster is unknown."""
 RETRY_DELAY_MS = 100
 """Delay before retrying a request that a node of another cluster rejected."""
+STRANGER_HINT = (
+    "Check that the endpoints are right, and that those nodes have their data directories: a node whose volume is not "
+    "mounted bootstraps an empty cluster"
+)
 
 
 class PollReply(NamedTuple):
@@ -35,6 +43,8 @@ class PollReply(NamedTuple):
     node_id: int
     leader_id: int
     """0 if the node has no known leader."""
+    replaced_cluster_ids: Sequence[int] = ()
+    """From the node's status, which the client reads only if `needs_status` is true."""
 
     @property
     def has_leader(self) -> bool:
@@ -42,9 +52,23 @@ class PollReply(NamedTuple):
         return self.leader_id != 0
 
 
+def needs_status(session: ClientSession, reply: PollReply) -> bool:
+    """Whether only the node's status can identify its cluster as a recovery. Release 0.11.0 keeps no lineage."""
+    return reply.has_leader and bool(session.cluster_id) and not is_same_lineage(session.cluster_id, reply.cluster_id)
+
+
+def is_related(session: ClientSession, reply: PollReply) -> bool:
+    """Whether the node's cluster has the same origin as the client's cluster, or the client has none yet."""
+    own_id = session.cluster_id
+    return not own_id or is_same_lineage(own_id, reply.cluster_id) or own_id in reply.replaced_cluster_ids
+
+
 def select_cluster(session: ClientSession, endpoints: Endpoints, replies: Sequence[PollReply]) -> None:
-    """Select the cluster and one of its endpoints. Raises ClusterIdMismatch if two clusters have a leader."""
-    clusters_with_leader = sorted({reply.cluster_id for reply in replies if reply.has_leader})
+    """Select the cluster and one of its endpoints. Raises ClusterIdMismatch, and then changes nothing."""
+    replies_with_leader = [reply for reply in replies if reply.has_leader]
+    clusters_with_leader = sorted({reply.cluster_id for reply in replies_with_leader if _can_use(session, reply)})
+    if replies_with_leader and not clusters_with_leader:
+        raise _build_stranger_error(session, endpoints, replies_with_leader)
     if len(clusters_with_leader) > 1:
         cluster_descriptions = [
             f"cluster {cluster_id} at {_format_endpoints(endpoints, replies, cluster_id)}"
@@ -55,6 +79,10 @@ def select_cluster(session: ClientSession, endpoints: Endpoints, replies: Sequen
             "Use the endpoints of one cluster only"
         )
 
+    if not (clusters_with_leader or session.cluster_id) and len({reply.cluster_id for reply in replies}) > 1:
+        # A wrong guess would be permanent, so the first response decides.
+        return
+
     if replies:
         if clusters_with_leader:
             session.select_cluster(clusters_with_leader[0])
@@ -63,6 +91,30 @@ def select_cluster(session: ClientSession, endpoints: Endpoints, replies: Sequen
         _select_endpoint(session, endpoints, replies)
     # This comes last, so that the next request repeats a selection that was interrupted.
     endpoints.is_cluster_selected = bool(replies)
+
+
+def _can_use(session: ClientSession, reply: PollReply) -> bool:
+    """Whether the node belongs to the client's cluster, or to a recovery of it."""
+    token = session.token
+    if token is None or token.cluster_id == reply.cluster_id:
+        return True
+    return is_related(session, reply) and reply.revision >= token.revision
+
+
+def _build_stranger_error(
+    session: ClientSession, endpoints: Endpoints, replies: Sequence[PollReply]
+) -> ClusterIdMismatch:
+    stranger = replies[0]
+    cause = (
+        "is older than the data that the client has seen"
+        if is_related(session, stranger)
+        else "is not a recovery of it"
+    )
+    return ClusterIdMismatch(
+        f"this client uses cluster {session.cluster_id}, but found cluster {stranger.cluster_id} at "
+        f"{_format_endpoints(endpoints, replies, stranger.cluster_id)}, which {cause}. {STRANGER_HINT}. To use that "
+        "cluster, restart the client"
+    )
 
 
 def _select_endpoint(session: ClientSession, endpoints: Endpoints, replies: Sequence[PollReply]) -> None:

@@ -19,6 +19,7 @@ from typing import NamedTuple, TypedDict
 
 from danube_raft import errors
 from danube_raft.client.core.call import ATTEMPT_TIMEOUT_MS, MAX_AUTH_FAILURES, decode_error
+from danube_raft.client.core.cluster import STRANGER_HINT
 from danube_raft.client.core.retry_policy import NODE_SPECIFIC_ERRORS, RETRYABLE_ERRORS
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.value import Codec
@@ -390,7 +391,7 @@ class WatchProtocol:
         if self._disconnect_count > self._endpoint_count or self._session.cluster_id not in (0, self.cluster_id):
             self.error = errors.ClusterIdMismatch(
                 f"the watch of cluster {self.cluster_id} reached cluster {cluster_id}, where its revisions are not "
-                "valid: list and watch again"
+                f"valid. After a recovery, list and watch again. {STRANGER_HINT}"
             )
 
     def _on_error_reply(self, request_id: int, error: errors.DanubeRaftError, now: float) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from danube_raft.client.record import Record, sort_lock_queue
+from danube_raft.client.record import Record, check_lock_waiters, sort_lock_queue
 from danube_raft.client.sync.lease import Lock
 from danube_raft.client.sync.requests import StoreBase
 from danube_raft.wire.byte_key import to_plain_string
@@ -42,6 +42,11 @@ class Election:
 
         The leader may be an etcd client. If the codec cannot decode its value, `value` is a string, bytes if it is not
         valid UTF-8, or None if it is empty.
+
+        Raises:
+            InvalidArgument: The oldest candidate is an ordinary key, such as `/orders/1001` for the name `/orders`.
         """
         records = self._store._list_records(RangeOp(prefix=f"{self.name}/"), LINEARIZABLE)  # noqa: SLF001 -- internal to the client
-        return next(iter(sort_lock_queue(self.name, records)), None)
+        candidates = sort_lock_queue(self.name, records)
+        check_lock_waiters(self.name, candidates[:1])
+        return next(iter(candidates), None)

@@ -23,7 +23,7 @@ from danube_raft.client.core.mirror_state import memory_limit_error
 from danube_raft.client.core.operation import Request, ResultPage
 from danube_raft.client.core.watch_connection import WatchConnection
 from danube_raft.client.core.watch_protocol import WatchOptions, WatchProtocol
-from danube_raft.client.record import Listing, Record
+from danube_raft.client.record import Listing, QueuePosition, Record, check_lock_waiters, sort_lock_queue
 from danube_raft.client.sync.channel import sleep_ms
 from danube_raft.client.sync.pool import Pool
 from danube_raft.client.sync.watch import Watch
@@ -38,12 +38,17 @@ from danube_raft.errors import (
 from danube_raft.net import describe_dns_failures
 from danube_raft.wire.arguments import explain_float
 from danube_raft.wire.client import LINEARIZABLE, SESSION, STALE, needs_deduplication_serial, validate_before_sending
-from danube_raft.wire.cluster_operations import LeadershipPollOp, MembersOp
-from danube_raft.wire.key_operations import RangeOp
+from danube_raft.wire.cluster_operations import LeadershipPollOp, MembersOp, StatusOp
+from danube_raft.wire.key_operations import DeleteOp, RangeOp
 
 Consistency = str | None
 """`linearizable`, `session` or `stale`. None selects the client's default consistency level."""
 T = TypeVar("T")
+
+FIRST_LOCK_WAIT_MS = 100
+"""A waiter inspects the queue after this time, so a lock that is free or held briefly needs no such read."""
+MAX_INSPECTED_LOCK_KEYS = 2_000
+"""More keys than a lock's name may have when a waiter joins."""
 
 
 class StoreBase:
@@ -76,7 +81,7 @@ class StoreBase:
         self._cluster_discovered_at = -math.inf
         """When the last cluster discovery finished, with or without a result."""
         self._cluster_conflict_message: str | None = None
-        """The error message of that discovery, if it found two clusters with a leader."""
+        """The error message of that discovery, if it found no cluster that the client may use."""
 
     def close(self) -> None:
         """Close the client and its watches and handles. Requests in flight complete, and new requests are rejected."""
@@ -179,7 +184,7 @@ class StoreBase:
                 self._endpoints.deprioritize(self._endpoints.preferred_index)
 
     def _discover_cluster(self, requested_at: float, deadline: float) -> None:
-        """Determine which cluster to use. Raises ClusterIdMismatch if two clusters have a leader."""
+        """Determine which cluster to use. Raises ClusterIdMismatch if the client may use none, or two."""
         self._pool.check_usable()
 
         def is_due() -> bool:
@@ -220,10 +225,11 @@ class StoreBase:
     def _poll_endpoints(self, connect_timeout_ms: float, poll_deadline: float) -> list[cluster.PollReply]:
         """Query the cluster ID of every endpoint, with a connect timeout of `connect_timeout_ms` each."""
         replies: list[cluster.PollReply] = []
+        session = self._pool.session
         addresses = self._endpoints.addresses
         for endpoint_index, address in enumerate(addresses):
             is_configured_endpoint = endpoint_index < self._endpoints.configured_endpoint_count
-            if replies and not is_configured_endpoint:
+            if not is_configured_endpoint and any(cluster.is_related(session, reply) for reply in replies):
                 break
 
             single_endpoint = Endpoints((address,))
@@ -234,11 +240,15 @@ class StoreBase:
                 timeout_ms = max(1, min(cluster.POLL_TIMEOUT_MS, time_per_endpoint_ms))
                 call = self._pool.run(single_endpoint, "leadership_poll", (), timeout_ms, single_attempt=True)
                 # On this host, a discovered member address may lead to a node of another cluster.
-                if is_configured_endpoint or call.cluster_id == self._pool.session.cluster_id:
+                if is_configured_endpoint or call.cluster_id == session.cluster_id:
                     leader_id = LeadershipPollOp.read_result(call.fields).leader_id
-                    replies.append(
-                        cluster.PollReply(endpoint_index, call.cluster_id, call.revision, call.node_id, leader_id)
-                    )
+                    reply = cluster.PollReply(endpoint_index, call.cluster_id, call.revision, call.node_id, leader_id)
+                    # The reply counts even if the status request fails.
+                    replies.append(reply)
+                    if cluster.needs_status(session, reply):
+                        call = self._pool.run(single_endpoint, "status", (), timeout_ms, single_attempt=True)
+                        status = StatusOp.read_result(call.fields).status
+                        replies[-1] = reply._replace(replaced_cluster_ids=status.get("replaced_cluster_ids", ()))
         return replies
 
     def _send(
@@ -281,6 +291,45 @@ class StoreBase:
     def _list_records(self, query: RangeOp, consistency: Consistency) -> list[Record]:
         request = operation.list_records(self._codec, query, query.limit)
         return [record for page in self._iter_pages(request, consistency) for record in page.items]
+
+    # ---------------------------------------------------------------- locks
+
+    def _wait_for_lock(
+        self, name: str, lease: int, wait_ms: int, value: bytes, cluster_id: int = 0, is_queued: bool = False
+    ) -> QueuePosition:
+        """Join a lock's queue and wait. If an ordinary key is ahead, leave the queue and raise InvalidArgument."""
+        request = operation.lock(name, lease, wait_ms, value)
+        has_second_wait = not is_queued and type(wait_ms) is int and wait_ms > FIRST_LOCK_WAIT_MS
+        if has_second_wait:
+            request = operation.lock(name, lease, FIRST_LOCK_WAIT_MS, value)
+        try:
+            position = self._send(request, cluster_id=cluster_id)
+        except InvalidArgument as error:
+            if error.details is not None:
+                # The name may have too many keys under it, as a prefix with data has.
+                check_lock_waiters(name, self._list_lock_waiters(name))
+            raise
+
+        # The key of a holder can lose its lease later, which only its successor needs to notice.
+        if position.ahead == 1 or (position.ahead and not is_queued):
+            waiters = self._list_lock_waiters(name)
+            try:
+                check_lock_waiters(name, [waiter for waiter in waiters if waiter.create_revision < position.token])
+            except InvalidArgument:
+                self._send(
+                    operation.build_request_without_result(DeleteOp(key=f"{name}/{lease}")), cluster_id=cluster_id
+                )
+                raise
+        if position.ahead and has_second_wait:
+            return self._wait_for_lock(name, lease, wait_ms - FIRST_LOCK_WAIT_MS, value, cluster_id, is_queued=True)
+        return position
+
+    def _list_lock_waiters(self, name: str) -> list[Record]:
+        """Return a lock's waiters in queue order, or none if the read fails, which must not end a wait."""
+        query = RangeOp(prefix=f"{name}/", limit=MAX_INSPECTED_LOCK_KEYS, keys_only=True)
+        with suppress(DanubeRaftError):
+            return sort_lock_queue(name, self._list_records(query, SESSION))
+        return []
 
     # ---------------------------------------------------------------- watches
 

@@ -73,11 +73,10 @@ def test_break_refuses_ordinary_record(live_node, run_live, command, kind):
             store.put_with_ttl(f"{name}/1001", "paid", 600_000)
         else:
             store.put(f"{name}/1001", "paid", lease=lease if kind == "leased" else 0)
-        result = run_live(command, name, "--break")
-        assert (result.code, result.out) == (1, "")
-        assert result.err.startswith(f"error: cannot break lock '{name}': the key '{name}/1001' ")
-        assert "is an ordinary record" in result.err
-        assert "is an ordinary record" in run_live(command, name, "--who").err
+        for action in ("--break", "--who"):
+            result = run_live(command, name, action)
+            assert (result.code, result.out) == (2, "")
+            assert f"cannot use {name} as a lock or election: {name}/1001 is an ordinary key" in result.err
         assert store.get(f"{name}/1001").value == "paid"
         store.delete(f"{name}/1001")
 
