@@ -29,7 +29,8 @@ OPTIONS_WITH_EMPTY_VALUE = frozenset(
 def check_option_values(command: Any) -> Any:
     """Apply the rules to the options of a command and its subcommands. Returns the command."""
     for option in command.params:
-        if option.param_type_name == "option" and not option.is_flag and option.opts[0] not in OVERRIDABLE_OPTIONS:
+        has_values = option.param_type_name == "option" and (option.secondary_opts or not option.is_flag)
+        if has_values and option.opts[0] not in OVERRIDABLE_OPTIONS:
             option.add_to_parser = partial(_collect_every_occurrence, option)
             option.handle_parse_result = partial(_handle_occurrences, option)
     for subcommand in getattr(command, "commands", {}).values():
@@ -38,7 +39,12 @@ def check_option_values(command: Any) -> Any:
 
 
 def _collect_every_occurrence(option: Any, parser: Any, _context: Any) -> None:
-    parser.add_option(obj=option, opts=option.opts, dest=option.name, action="append", nargs=option.nargs)
+    add_option = partial(parser.add_option, obj=option, dest=option.name)
+    if option.is_flag:
+        add_option(opts=option.opts, action="append_const", const=True)
+        add_option(opts=option.secondary_opts, action="append_const", const=False)
+    else:
+        add_option(opts=option.opts, action="append", nargs=option.nargs)
 
 
 def _handle_occurrences(option: Any, context: Any, parsed: Mapping[str, Any], arguments: list[str]) -> Any:
@@ -52,9 +58,13 @@ def _handle_occurrences(option: Any, context: Any, parsed: Mapping[str, Any], ar
     return type(option).handle_parse_result(option, context, parsed, arguments)
 
 
-def _check_values(option: Any, values: list[str], context: Any) -> None:
+def _check_values(option: Any, values: list[Any], context: Any) -> None:
     """Raise typer.BadParameter, which quotes no value, because it may be a secret."""
     flag = option.opts[0]
+    if option.is_flag:
+        if len(set(values)) > 1:
+            raise typer.BadParameter(f"{flag} and {option.secondary_opts[0]} are mutually exclusive", context)
+        return
     if flag not in OPTIONS_WITH_EMPTY_VALUE and not all(map(str.strip, values)):
         raise typer.BadParameter(f"{flag} is empty: specify a value, or omit the option", context)
     if not option.multiple and len(set(values)) > 1:

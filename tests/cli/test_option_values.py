@@ -36,6 +36,12 @@ def test_every_option_rejects_an_empty_value_that_has_no_meaning(run, value_opti
         assert result.code == 2 or flag in OPTIONS_WITH_EMPTY_VALUE
 
 
+def test_flag_and_its_negation_are_mutually_exclusive(run_fake):
+    result = run_fake("put", "/a", "1", "--keep-lease", "--no-keep-lease")
+    assert (result.code, "mutually exclusive" in result.err) == (2, True)
+    assert run_fake("put", "/a", "1", "--no-keep-lease", "--no-keep-lease").code == 0
+
+
 def test_repeated_equal_value_is_accepted(run, node):
     result = run("node", "status", "--endpoints", node.endpoint, "--endpoints", node.endpoint)
     assert (result.code, result.err) == (0, "")
