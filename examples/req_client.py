@@ -48,6 +48,7 @@ INVALID_ARGUMENT = 2
 NO_LEADER = 12
 OVERLOADED = 13
 TIMEOUT = 14
+CLUSTER_ID_MISMATCH = 18
 UNCERTAIN = 100
 """From this status on, the attempt may have been applied."""
 DISCONNECTED = 148
@@ -59,6 +60,8 @@ FIRST_FATAL = 150
 RETRYABLE_STATUSES = (NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN, DISCONNECTED, SILENT)
 FINAL_STATUSES = range(2, 11)
 """These rejections depend only on the request, so they also hold for its earlier attempts."""
+LINEAGE_COUNT = 2**26
+"""A recovery keeps the remainder of the cluster ID divided by this number."""
 
 RETRY_S = 30.0
 """For how long a call retries. It must stay below 3 minutes, after which the nodes may not recognize a duplicate."""
@@ -131,6 +134,10 @@ class Rejected(Exception):
 
 class Uncertain(Exception):
     """The request has no result. If it is a write, it may have been applied, or may still be applied."""
+
+
+class ClusterIdMismatch(Exception):
+    """A node belongs to a cluster that is no recovery of the client's cluster. A new client would use its data."""
 
 
 class Record(NamedTuple):
@@ -273,10 +280,21 @@ class Client:
                 self._nodes.close_other_connections()
                 return response.result
 
+            if response.status == CLUSTER_ID_MISMATCH and not session.is_recovery(response):
+                raise self._leave_other_cluster(response, may_be_applied)
             if response.status >= UNCERTAIN:
                 may_be_applied = True
             if not self._prepare_retry(op, response.status, retries):
                 raise _build_error(op, response, may_be_applied)
+
+    def _leave_other_cluster(self, response: _Response, may_be_applied: bool) -> Exception:
+        """Return the error for a node of an unrelated or older cluster. The next call starts at another node."""
+        message = (
+            f"{self._nodes.endpoints[0]} belongs to cluster {response.cluster_id}, which is not a recovery of this "
+            "client's cluster. Check that the endpoints are right, and that the node has its data directory"
+        )
+        self._nodes.move_to_next()
+        return Uncertain(message) if may_be_applied else ClusterIdMismatch(message)
 
     def _plan_retries(self, op: str, size_bytes: int, wait_ms: int, limit_at: float) -> _Retries:
         if op != "watch_poll":
@@ -379,6 +397,11 @@ class _Session:
     def choose_client_id(self) -> None:
         # `secrets` ignores `random.seed`, which could give two programs the same ID.
         self.client_id = 1 + secrets.randbelow(2**53 - 1)
+
+    def is_recovery(self, response: _Response) -> bool:
+        """Whether a response comes from a recovery of the client's cluster, which never has a lower revision."""
+        cluster_id, revision = self.min_revision or (0, 0)
+        return response.cluster_id % LINEAGE_COUNT == cluster_id % LINEAGE_COUNT and response.revision >= revision
 
     def observe(self, response: _Response) -> None:
         """Remember the revision of a response."""

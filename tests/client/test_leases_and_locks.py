@@ -171,6 +171,7 @@ def test_ordinary_key_under_lock_name_is_an_error_that_leaves_no_waiter(danube_s
             election.campaign("b1").open,
             danube_store.lock("/orders").open,
             danube_store.lock("/orders", wait_ms=0).open,
+            lambda: danube_store.try_lock("/orders", lease, wait_ms=60_000),
         ]
         for request in requests:
             with pytest.raises(errors.InvalidArgument, match="/orders/1001 is an ordinary key"):

@@ -13,6 +13,7 @@ import pytest
 import zmq
 
 from danube_raft import errors
+from danube_raft.wire.lineage import LINEAGE_COUNT
 from examples import req_client
 from examples.req_client import DELETE, PUT, Client, Rejected, Uncertain
 from tests.support.nodes.ports import free_ports
@@ -256,6 +257,15 @@ def test_poll_leaves_endpoint_that_cannot_connect(cluster, endpoint):
         client.call("watch_poll", "/absent", 0, wait_ms=3_600_000)
 
 
+@pytest.mark.parametrize(("id_change", "revision"), [(1, 1), (LINEAGE_COUNT, 2**40)], ids=["unrelated", "older"])
+def test_other_cluster_is_not_reported_as_a_recovery(cluster, id_change, revision):
+    with connect(cluster, cluster.follower()) as client:
+        client.call("status")
+        client._session.min_revision = (client._session.min_revision[0] ^ id_change, revision)
+        with pytest.raises(req_client.ClusterIdMismatch, match="has its data directory"):
+            client.call("get", "/a")
+
+
 def test_connection_that_ended_while_idle_makes_no_write_uncertain(cluster, monkeypatch):
     monkeypatch.setattr(req_client, "ATTEMPT_MS", 30_000)
     follower = cluster.follower()
@@ -264,7 +274,7 @@ def test_connection_that_ended_while_idle_makes_no_write_uncertain(cluster, monk
         follower.kill_all()
         cluster.restart(follower)
         cluster.await_converged()
-        client._session.min_revision = (1, 1)
+        client._session.min_revision = (client._session.min_revision[0] ^ LINEAGE_COUNT, 1)
         with pytest.raises(Rejected) as raised:
             client.call("put", "/a", b"1")
     assert raised.value.status == errors.ClusterIdMismatch.code

@@ -760,9 +760,12 @@ class AsyncMetadataStore(AsyncStoreBase):
 
         Returns:
             The queue position, which is true if the lease holds the lock.
+
+        Raises:
+            InvalidArgument: An ordinary key blocks the lock. The lease has left the queue.
         """
         encoded_value = operation.encode_lock_value(self._codec, value)
-        return await self._send(operation.lock(name, lease_id(lease), wait_ms, encoded_value))
+        return await self._wait_for_lock(name, lease_id(lease), wait_ms, encoded_value)
 
     # ---------------------------------------------------------------- objects maintained in the background
 

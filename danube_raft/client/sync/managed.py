@@ -73,6 +73,7 @@ class ManagedResource:
 
         Raises:
             Timeout: A lock was not acquired within its `wait_ms`.
+            InvalidArgument: An ordinary key blocks a lock, such as `/orders/1001` for the name `/orders`.
             Rejected: The object has been opened before, or another thread is opening it.
         """
         attempt = _OpenAttempt(self._async_resource)

@@ -752,9 +752,12 @@ class MetadataStore(StoreBase):
 
         Returns:
             The queue position, which is true if the lease holds the lock.
+
+        Raises:
+            InvalidArgument: An ordinary key blocks the lock. The lease has left the queue.
         """
         encoded_value = operation.encode_lock_value(self._codec, value)
-        return self._send(operation.lock(name, lease_id(lease), wait_ms, encoded_value))
+        return self._wait_for_lock(name, lease_id(lease), wait_ms, encoded_value)
 
     # ---------------------------------------------------------------- objects maintained in the background
 
