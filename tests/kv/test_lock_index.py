@@ -30,7 +30,7 @@ def change_store(store, rng):
     if choice < 0.4:
         store.execute("put", rng.choice(keys), b"", False, rng.choice((0, 0x1F)))
     elif choice < 0.6:
-        store.execute("txn", (), tuple(("put", key, b"") for key in keys))
+        store.execute("txn", (), tuple(("put", key, b"", False, 0) for key in keys))
     elif choice < 0.93:
         store.execute("delete", rng.choice(keys))
     elif choice < 0.96:
@@ -115,7 +115,7 @@ def test_transaction_has_the_same_result_and_limit_without_the_index(monkeypatch
         prefix = rng.choice(PREFIXES)
         key_count = len(read_sorted_keys(store.machine.history, prefix))
         keys = [key_bytes(prefix) + suffix for suffix in rng.sample(SUFFIXES[2:12], rng.randrange(4))]
-        writes = [rng.choice([("put", key, b"v")] * 8 + [("delete", key)]) for key in keys]
+        writes = [rng.choice([("put", key, b"v", False, 0)] * 8 + [("delete", key)]) for key in keys]
         read = queue_end_step(
             key_bytes(prefix),
             descending=rng.random() < 0.5,

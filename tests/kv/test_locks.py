@@ -22,7 +22,7 @@ def store():
 def test_lease_keys_expire_in_one_revision(store):
     for name in ("/a", "/b", "/c"):
         store.execute("put", name, b"", False, 1)
-    store.execute("put", "/b", b"")  # a put without a lease takes the key out of it
+    store.execute("put", "/b", b"", False, 0)  # the lease 0 takes the key out of its lease
     store.watch("w", "/")
     revision = store.machine.revision
     store.tick(9_999)
@@ -129,7 +129,7 @@ def test_lock_cannot_take_over_key_of_etcd_waiter_from_level_5(level):
 def test_put_to_holder_key_does_not_release_lock(store):
     """If the lock passed on when the key lost its lease, the first holder could regain it with its old token."""
     token, _ = lock(store, "/a", 1)
-    store.execute("put", "/a/1", b"detached")
+    store.execute("put", "/a/1", b"detached", False, 0)
     assert lock(store, "/a", 2)[1] == 1
     assert lock(store, "/a", 1) == (token, 0)
     assert store.machine.history.records["/a/1"][5] == 1
