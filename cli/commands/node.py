@@ -332,7 +332,7 @@ def _recover(
             plan = plan_replacement(config, state.cluster_id, configuration, wall_ms, joinable_backup_id, sibling)
             for text in (*state.describe(), *plan.summary):
                 print_line(escape_controls(text))
-            for text in state.list_clock_warnings(wall_ms):
+            for text in state.check_clock(wall_ms):
                 warn(text)
             is_removed_host = bool(state.backup_id) and not joinable_backup_id
             if is_removed_host:

@@ -91,7 +91,7 @@ def convert(task: ConversionTask, report: ReportEvent) -> int:
         machine, position, StateTime(), continues_revisions=True, has_native_origin=etcd_file.has_native_origin
     )
     wall_ms = time.time_ns() // 1_000_000
-    for warning in state.list_clock_warnings(wall_ms):
+    for warning in state.check_clock(wall_ms):
         report(WARNING, warning)
 
     store_path = Path(task.store_path)

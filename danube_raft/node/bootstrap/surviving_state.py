@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from danube_raft.config import normalize_address
+from danube_raft.errors import ConfigInvalid
 from danube_raft.kv.accounts import UNBOUNDED_END, Account, Permission
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.recovery_jump import RecoveryJump
@@ -91,14 +92,21 @@ class SurvivingState(NamedTuple):
         }
         return tuple(removals.values())[-MAX_REMOVED_HOSTS:]
 
-    def list_clock_warnings(self, wall_ms: int) -> list[str]:
-        """Explain why a recovery at this time could reuse the numbers of another recovery, if the state shows it."""
+    def check_clock(self, wall_ms: int) -> list[str]:
+        """Raise ConfigInvalid if a recovery needs the time, and `wall_ms` cannot be right.
+
+        Returns a warning if the state is ahead of that time, because an earlier clock may have been the wrong one.
+        """
         if self.continues_revisions and not self.has_native_origin:
             return []
         jump = RecoveryJump.at(wall_ms)
+        clock_text = f"this host's clock shows {StateTime(wall_ms, is_exact=True).describe()}"
         if not jump.id_floor:
-            cause = "which cannot be right"
-        elif wall_ms < self.time.wall_ms - MAX_CLOCK_SKEW_MS:
+            raise ConfigInvalid(
+                f"{clock_text}, which cannot be right. Set the clock first, because it determines the new revisions "
+                "and IDs, which could otherwise repeat those of an earlier recovery"
+            )
+        if wall_ms < self.time.wall_ms - MAX_CLOCK_SKEW_MS:
             cause = "which is before the time of this state"
         elif names := list_numbers_ahead(self.machine, jump):
             listed_names = ", ".join(names[:MAX_LISTED_NUMBERS])
@@ -109,8 +117,7 @@ class SurvivingState(NamedTuple):
             return []
 
         warning = (
-            f"this host's clock shows {StateTime(wall_ms, is_exact=True).describe()}, {cause}. "
-            "Revisions and IDs may repeat those of an earlier recovery. "
+            f"{clock_text}, {cause}. Revisions and IDs may repeat those of an earlier recovery. "
             "If the clock is wrong, set it and recover again before clients connect"
         )
         return [warning]

@@ -113,11 +113,17 @@ def test_counters_start_at_one_after_a_migration_from_etcd(recover, tmp_path):
     assert load_recovered_state(tmp_path).new_counter_value == 0
 
 
+@pytest.mark.parametrize("wall_ms", [DAY_MS, 3 * WALL_MS])
+def test_impossible_clock_stops_a_recovery_that_jumps(recover, tmp_path, recovery_clock, wall_ms):
+    recovery_clock(wall_ms)
+    result = recover(write_snapshot_file(tmp_path, Driver().machine))
+    assert (result.code, "cannot be right" in result.err) == (2, True)
+    assert recover(extract_real_file(tmp_path), "--bump-revision", "0").code == 0
+
+
 @pytest.mark.parametrize(
     ("wall_ms", "cause"),
     [
-        (DAY_MS, "cannot be right"),
-        (3 * WALL_MS, "cannot be right"),
         (WALL_MS - 2 * DAY_MS, "before the time of this state"),
         (WALL_MS - 1, "ahead of that time in /counters/ids"),
         (WALL_MS + 1, ""),
