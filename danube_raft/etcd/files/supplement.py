@@ -88,6 +88,7 @@ class Supplement(NamedTuple):
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """The items of the bucket."""
         header_fields = self[:_HEADER_FIELD_COUNT]
+        header: tuple[int, ...]
         if self.configuration:
             header = (3, *header_fields)
         elif self.stored_quota_bytes:
