@@ -48,6 +48,13 @@ EXCEPTIONS = {
         **dict.fromkeys(
             _FAILED_MIRROR_TESTS, "it reads a mirror whose `open` has failed, which could serve old values forever"
         ),
+        "tests/client/test_condition_truth.py": "it requires truth tests that drop a fence",
+        "tests/client/test_two_clusters.py": "its client must follow a cluster that is no recovery of its own",
+        "tests/client/test_leases_and_locks.py::test_lock_timeout_names_blocking_key": "it waits for an ordinary key",
+        "tests/client/test_mirror.py::test_mirror_accepts_bytes_prefix_and_key": "its readers share a record",
+        "tests/client/aio/test_store.py::test_watch_starts_when_awaited": "it requires a watch to miss a put",
+        "tests/client/aio/test_store.py::test_watch_closed_while_starting": "it depends on internals",
+        "tests/process/test_req_client.py::test_connection_that_ended_while_idle": "it takes any cluster as recovered",
         _TUTORIAL_TEST: "it forbids the table of authors in the preview of `restore`",
     },
 }
