@@ -93,11 +93,20 @@ class Record(_ValueCopies):
     @staticmethod
     def of(fields: WireRecord, codec: Codec) -> Record:
         """Build a record from its wire representation. For internal use."""
-        key, raw, create_revision, mod_revision, version, lease, created_at_ms = fields[:7]
-        if type(key) is not str:
-            # The unpacked key sorts by its bytes among string keys.
-            key = key_from_msgpack_value(key)
-        return Record(key, raw, create_revision, mod_revision, version, lease, created_at_ms, codec)  # type: ignore[arg-type]
+        record: Any = _UnfrozenRecord()
+        key, record.raw, record.create_revision, record.mod_revision = fields[:4]
+        record.version, record.lease, record.created_at_ms = fields[4:7]
+        # An unpacked key sorts by its bytes among string keys.
+        record.key = key if type(key) is str else key_from_msgpack_value(key)
+        record.codec = codec
+        record.__class__ = Record
+        return record  # type: ignore[no-any-return]
+
+
+class _UnfrozenRecord(_ValueCopies):
+    """A record under construction. The constructor of a frozen class needs a call for each field."""
+
+    __slots__ = Record.__slots__
 
 
 @dataclass(frozen=True, slots=True)

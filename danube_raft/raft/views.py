@@ -113,6 +113,11 @@ class MembershipView(_View):
         return self._state.membership.configuration_entry_at(self._state.commit_index)
 
     @property
+    def voters(self) -> tuple[int, ...]:
+        """The `voters` of the active configuration, without the cost of listing them."""
+        return self._state.membership.voters
+
+    @property
     def latest_index(self) -> int:
         """Index of the active configuration; 0 if there is none."""
         return self._state.membership.index

@@ -1,6 +1,6 @@
 """The connections of the asynchronous store: one per endpoint, shared by all requests.
 
-Requests that are made in the same event-loop iteration leave in one frame. `multiplexer.py` drives their calls from the
+Requests that are made in the same event-loop iteration share frames. `multiplexer.py` drives their calls from the
 callbacks of the loop, and a task wakes only once, for the outcome. If a task is cancelled, its request leaves the
 queue, and a late reply is dropped.
 
@@ -34,6 +34,7 @@ EARLY_FLUSH_QUEUE_LENGTH = 128
 """This many queued requests are sent before the event-loop iteration ends, so that the node can start on them."""
 POLL_INTERVAL_MS = 50
 """While calls are timed, the links are polled at least this often, unless the application blocks the event loop."""
+_POLLIN_OR_OUT = int(zmq.POLLIN | zmq.POLLOUT)
 
 
 async def run_in_thread(function: Callable[..., T], *args: Any) -> T:
@@ -115,10 +116,9 @@ class _LinkPoller:
 
         if self.is_drained and is_lost:
             self._on_lost(link)
-        else:
-            flags = zmq.POLLIN | zmq.POLLOUT if multiplexer.has_unsent(link.name) else zmq.POLLIN
-            if link.is_ready(flags):
-                self.schedule_poll()
+        elif not self.is_drained or (multiplexer.has_unsent(link.name) and link.is_ready(_POLLIN_OR_OUT)):
+            # Otherwise the reads above have re-armed both descriptors.
+            self.schedule_poll()
         self._on_polled()
 
 
@@ -144,12 +144,20 @@ class AsyncChannel:
         """Open a link, which the caller must close."""
         return Link(self.context, link_name, self.keyring)
 
-    def start(self, pending_call: PendingCall) -> None:
-        """Queue the first attempt of a call."""
+    def start(self, pending_call: PendingCall, in_flight_count: int) -> None:
+        """Queue the first attempt of a call. `in_flight_count` includes it.
+
+        A read is sent at once if half of the requests in flight are queued, so that the nodes confirm one half while
+        the application prepares the other. A write is not, because further writes could share its fsync.
+        """
         self.multiplexer.start(pending_call, now_ms())
         if pending_call.queue is None:
             self.set_timer()
-        elif len(pending_call.queue) == EARLY_FLUSH_QUEUE_LENGTH:
+            return
+
+        queue_length = len(pending_call.queue)
+        is_half_queued = queue_length == (in_flight_count + 1) // 2
+        if queue_length == EARLY_FLUSH_QUEUE_LENGTH or (is_half_queued and pending_call.call.is_read):
             self._link_pollers[pending_call.link_name].flush()
 
     def record_arrival(self, completion: asyncio.Future[float], _pending_call: PendingCall) -> None:

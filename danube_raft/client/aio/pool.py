@@ -223,7 +223,7 @@ class AsyncPool:
             if is_timed:
                 self.channel.timed_call_count += 1
             try:
-                self.channel.start(pending_call)
+                self.channel.start(pending_call, self._in_flight_count)
                 latest_arrival_at = await completion
                 sent_at = call.first_sent_at if is_timed else None
                 if sent_at is not None:

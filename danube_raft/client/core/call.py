@@ -155,6 +155,7 @@ class Call:
         "first_sent_at",
         "hedge_at",
         "is_lock",
+        "is_read",
         "is_renewal",
         "is_write",
         "links_suspect_since",
@@ -186,6 +187,7 @@ class Call:
             traits = traits._replace(is_write=False)
         self._traits = traits
         self.is_write = traits.is_write
+        self.is_read = traits.is_read
         self.is_renewal = traits.is_renewal
         self.is_lock = traits.is_lock
         self._session = session

@@ -239,7 +239,7 @@ class Pinger(Collaborator):
             round_trip_ms = max(0, core.cluster_time(now) - reply.time_ms)
             self._heartbeat_round_trips.observe(round_trip_ms * 1_000_000)
 
-        if header.sender in core.configuration.voters:
+        if header.sender in core.membership.voters:
             self._older_releases.on_heartbeat_reply(core, header.sender, now - round_trip_ms, now)
         elif header.sender in self._state.pings:
             # A learner gets no pings.

@@ -18,27 +18,37 @@ class ReadWaiters(PendingRequests[ReadBarrier]):
     def __init__(self, limit: QueueLimit) -> None:
         super().__init__(limit)
         self._waiter_ids_by_barrier: dict[ReadBarrier, set[int]] = {}
-        self._revision_barriers: list[ReadBarrier] = []
+        self.revision_barriers: list[ReadBarrier] = []
         self._read_index_barriers: list[ReadBarrier] = []
         self._commit_index_barriers: list[ReadBarrier] = []
 
     def add(self, key: ReadBarrier, request: ClientRequest) -> None:
         super().add(key, request)
-        if key not in self._waiter_ids_by_barrier:
-            self._waiter_ids_by_barrier[key] = set()
+        if key in self._waiter_ids_by_barrier:
+            self._waiter_ids_by_barrier[key].add(self._last_waiter_id)
+        else:
+            self._waiter_ids_by_barrier[key] = {self._last_waiter_id}
             insort(self._barriers_like(key), key)
-        self._waiter_ids_by_barrier[key].add(self._last_waiter_id)
 
     def pop_ready(
         self, revision: int, applied_round_id: int, committed_round_id: int
     ) -> list[tuple[ReadBarrier, ClientRequest]]:
         """Remove and return the reads whose barrier has been reached, in arrival order."""
         waiter_ids: list[int] = []
-        for reached in ((revision, 0, False), (0, applied_round_id, False), (0, committed_round_id, True)):
-            if barriers := self._barriers_like(reached):
-                for barrier in barriers[: bisect_right(barriers, reached)]:
-                    waiter_ids += self._waiter_ids_by_barrier[barrier]
-        return [self._pop(waiter_id) for waiter_id in sorted(waiter_ids)]
+        for barriers, reached in (
+            (self.revision_barriers, (revision, 0, False)),
+            (self._read_index_barriers, (0, applied_round_id, False)),
+            (self._commit_index_barriers, (0, committed_round_id, True)),
+        ):
+            if barriers:
+                reached_count = bisect_right(barriers, reached)
+                for barrier in barriers[:reached_count]:
+                    waiter_ids += self._waiter_ids_by_barrier.pop(barrier)
+                del barriers[:reached_count]
+
+        waiter_ids.sort()
+        # Their barriers are gone already.
+        return list(map(super()._pop, waiter_ids))
 
     def outer_round_ids(self) -> list[int]:
         """Return a few of the rounds that reads wait for, including the oldest and the newest."""
@@ -48,7 +58,7 @@ class ReadWaiters(PendingRequests[ReadBarrier]):
     def _barriers_like(self, barrier: ReadBarrier) -> list[ReadBarrier]:
         revision, _, skips_offers = barrier
         if revision:
-            return self._revision_barriers
+            return self.revision_barriers
         return self._commit_index_barriers if skips_offers else self._read_index_barriers
 
     def _pop(self, waiter_id: int) -> tuple[ReadBarrier, ClientRequest]:

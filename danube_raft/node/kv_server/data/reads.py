@@ -331,11 +331,13 @@ class ReadService(Service):
 
     def tick(self, now: int) -> None:
         """Fail overdue reads, serve ready reads, and send the next round if any read needs it."""
-        if overdue_reads := self._pending_reads.pop_overdue(now):
+        pending_reads = self._pending_reads
+        if overdue_reads := pending_reads.pop_overdue(now):
             for barrier, request in overdue_reads:
                 self._fail_timed_out_read(barrier, request, now)
             self._drop_rounds_without_reads()
-        self._serve_ready_reads(now)
+        if self._confirmed_rounds or pending_reads.revision_barriers:
+            self._serve_ready_reads(now)
 
         heartbeats = self.heartbeats
         if now >= heartbeats.next_round_at:
@@ -347,8 +349,8 @@ class ReadService(Service):
         elif now >= self._retry_at:
             self._retry_at = NEVER
 
-        self.subscribe_to_applied_entries(len(self._pending_reads) > 0 or heartbeats.round_id > 0)
-        self.wake(min(self._pending_reads.deadline, self._retry_at, heartbeats.next_round_at))
+        self.subscribe_to_applied_entries(len(pending_reads) > 0 or heartbeats.round_id > 0)
+        self.wake(min(pending_reads.deadline, self._retry_at, heartbeats.next_round_at))
 
     def _drop_rounds_without_reads(self) -> None:
         """Bound the confirmed rounds while apply is stalled."""
