@@ -47,9 +47,10 @@ GENERATOR_REQUESTS_PER_S = 40_000
 class Load(NamedTuple):
     """The parameters of one run.
 
-    `mode` is put or get (linearizable); with Go also mixed (half of the clients each), watch (puts beside watchers),
-    next-write, or one of update, list and renew (`etcd/load/kubernetes.go`). The modes range, range-keys, light-get
-    and light-put count requests differently (`etcd/load/neighbors.go`).
+    `mode` is put or get (linearizable). Python, Rust and REQ also have get-prefix, which lists all keys, and swap, a
+    get and then a put on the condition of its revision. Go also has mixed (half of the clients each), watch (puts
+    beside watchers), next-write, and update, list and renew (`etcd/load/kubernetes.go`). Its modes range, range-keys,
+    light-get and light-put count requests differently (`etcd/load/neighbors.go`).
     """
 
     mode: str
@@ -62,6 +63,8 @@ class Load(NamedTuple):
     endpoint_count: int = 3
     """The number of endpoints that the client receives, starting with a follower."""
     warm_up_s: float = WARM_UP_S
+    starts_at_leader: bool = False
+    """Whether the first endpoint is the leader's instead."""
 
 
 def load_command(client: str, store: str, tree: Path) -> list[str | Path]:
@@ -150,10 +153,10 @@ def _measure_capacity(base_command: list[str | Path], endpoints: str, load: Load
 
 
 def _list_endpoints(nodes: System, leader: int, client: str, load: Load) -> str:
-    # Some clients prefer the first endpoint. It is always a follower, so the result does not depend on who won the
-    # election.
+    # Some clients prefer the first endpoint. Its role is fixed, so the result does not depend on who won the election.
     endpoints = nodes.etcd_endpoints if client == GO else nodes.native_endpoints
-    return ",".join((endpoints[leader + 1 :] + endpoints[: leader + 1])[: load.endpoint_count])
+    first = leader if load.starts_at_leader else leader + 1
+    return ",".join((endpoints[first:] + endpoints[:first])[: load.endpoint_count])
 
 
 @contextmanager

@@ -43,6 +43,11 @@ CASES = {
     "put-1000": Case("puts/s, 1,000 clients", Load("put", 1_000)),
     "put-spread": Case("puts/s, 1,000 clients on 90 connections", Load("put", 1_000, instances=30)),
     "get-1": Case("gets/s, 1 client", Load("get")),
+    "get-leader": Case("gets/s, 1 client at the leader", Load("get", endpoint_count=1, starts_at_leader=True)),
+    "get-follower": Case("gets/s, 1 client at a follower", Load("get", endpoint_count=1)),
+    "get-30": Case("gets/s, 30 clients", Load("get", 30)),
+    "list-100": Case("lists/s of 100 keys, 1 client", Load("get-prefix", keys=100, endpoint_count=1)),
+    "swap": Case("gets with a compare-and-swap per s, 1 client", Load("swap", endpoint_count=1)),
     "get-linearizable": Case("gets/s, 300 clients", Load("get", 300)),
     "get-1000": Case("gets/s, 1,000 clients", Load("get", 1_000)),
     "mixed": Case("requests/s, 150 writers, 150 readers", Load("mixed", 300)),
@@ -53,7 +58,8 @@ CASES = {
 """The cases in run order. The failover is first because a node with little data restarts quickly. Large values are
 last because they leave work in the background."""
 
-_NATIVE_CLIENT_CASES = ("put-1", "put-1000", "get-1", "get-1000")
+_READ_CASES = ("get-leader", "get-follower", "get-30", "list-100", "swap", "get-linearizable")
+_NATIVE_CLIENT_CASES = ("put-1", "put-1000", "get-1", "get-1000", *_READ_CASES)
 _ORDINARY_CASES = dict.fromkeys((GO, PYTHON, RUST, REQ), ("put-1", "put-30"))
 _DELAYED_NETWORK_CASES = {
     GO: ("put-1", "put-follower", "put-300", "put-1000", "get-linearizable", "mixed"),
@@ -62,10 +68,10 @@ _DELAYED_NETWORK_CASES = {
 }
 PLAN: dict[int, dict[str, Collection[str]]] = {
     0: {
-        GO: CASES.keys() - {"put-follower", "get-1000", "capacity"},
+        GO: CASES.keys() - {"put-follower", "get-1000", "capacity", "list-100", "swap"},
         PYTHON: _NATIVE_CLIENT_CASES,
         RUST: _NATIVE_CLIENT_CASES,
-        REQ: ("put-1", "put-30"),
+        REQ: ("put-1", "put-30", *_READ_CASES),
         GENERATOR: ("capacity",),
     },
     ORDINARY_DELAY_MS: _ORDINARY_CASES,

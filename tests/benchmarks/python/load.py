@@ -22,12 +22,42 @@ def connect(store, endpoints):
     return danube_raft.AsyncMetadataStore(endpoints, raw=True, consistency="linearizable")
 
 
+def select_request(store, load, value):
+    """The function that makes one request of the load for a key. Its result is true if the request has succeeded."""
+    is_etcd = load["store"] == "etcd"
+
+    async def get_prefix(_key):
+        records = await store.get_prefix(b"/bench/prefix/" if is_etcd else "/bench/prefix/")
+        return len([record.value for record in records]) == load["keys"]
+
+    async def swap_on_etcd(key):
+        record = await store.get(key)
+        is_unchanged = store.transactions.mod(key) == record.mod_revision
+        succeeded, _ = await store.transaction([is_unchanged], [store.transactions.put(key, value)], [])
+        return succeeded
+
+    async def swap(key):
+        record = await store.get(key)
+        return await store.compare_and_swap(key, Revision(record.mod_revision), value)
+
+    if not is_etcd:
+        from danube_raft import Revision
+    return {
+        "put": lambda key: store.put(key, value),
+        "get": store.get,
+        "get-prefix": get_prefix,
+        "swap": swap_on_etcd if is_etcd else swap,
+    }[load["mode"]]
+
+
 async def measure(store, load):
     """Run the load, and return the latencies and the number of requests between "begin" and "end"."""
-    keys = [f"/bench/{number}" for number in range(load["keys"])]
+    prefix = "/bench/prefix/" if load["mode"] == "get-prefix" else "/bench/"
+    keys = [f"{prefix}{number}" for number in range(load["keys"])]
     if load["store"] == "etcd":
         keys = [key.encode() for key in keys]
-    value, is_read = b"v" * load["value_bytes"], load["mode"] == "get"
+    value, is_read = b"v" * load["value_bytes"], load["mode"] != "put"
+    request = select_request(store, load, value)
     await asyncio.gather(*(store.put(key, value) for key in (keys if is_read else keys[:1])))
     start_time = time.monotonic() + load["warm_up_s"]
     end = start_time + load["seconds"]
@@ -38,9 +68,7 @@ async def measure(store, load):
         sent_at = time.monotonic()
         while sent_at < end:
             key = keys[number % len(keys)]
-            if not is_read:
-                await store.put(key, value)
-            elif await store.get(key) is None:
+            if not await request(key) and is_read:
                 raise KeyError(key)
             now = time.monotonic()
             requests += max(0, min(now, end) - max(sent_at, start_time)) / (now - sent_at)

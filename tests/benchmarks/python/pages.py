@@ -16,7 +16,7 @@ from danube_raft.wire import client as wire
 
 def main(load):
     context, poller = open_context(), zmq.Poller()
-    request = wire.pack_request("range", 1, "/bench/")
+    request = wire.pack_request("range", 1, "/bench/", consistency=wire.SESSION)
     sockets = [open_dealer(context, None) for _ in range(load["instances"])]
     for socket in sockets:
         socket.connect(f"tcp://{load['endpoints']}")

@@ -5,11 +5,14 @@
 use std::error::Error;
 use std::time::{Duration, Instant};
 
-use danube_raft_client::Consistency;
+use danube_raft_client::{Consistency, Expected, SwapResult};
+use etcd_client::{Compare, CompareOp, GetOptions, Txn, TxnOp};
 use serde_json::{json, Value};
 use tokio::task::JoinSet;
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
+
+const LISTED_PREFIX: &str = "/bench/prefix/";
 
 #[derive(Clone)]
 enum Store {
@@ -43,12 +46,42 @@ impl Store {
         };
         found.then_some(()).ok_or_else(|| format!("{key} is missing").into())
     }
+
+    async fn get_prefix(&mut self, key_count: usize) -> Result<()> {
+        let count = match self {
+            Store::Danube(client) => client.range(LISTED_PREFIX).await?.records.len(),
+            Store::Etcd(client) => {
+                let options = GetOptions::new().with_prefix();
+                client.get(LISTED_PREFIX, Some(options)).await?.kvs().len()
+            }
+        };
+        (count == key_count).then_some(()).ok_or("keys are missing".into())
+    }
+
+    async fn swap(&mut self, key: &str, value: &[u8]) -> Result<()> {
+        let succeeded = match self {
+            Store::Danube(client) => {
+                let record = client.get(key).await?.ok_or("a key is missing")?;
+                let expected = Expected::Revision(record.mod_revision);
+                matches!(client.compare_and_swap(key, expected, value).await?, SwapResult::Yes(_))
+            }
+            Store::Etcd(client) => {
+                let response = client.get(key, None).await?;
+                let revision = response.kvs().first().ok_or("a key is missing")?.mod_revision();
+                let txn = Txn::new()
+                    .when([Compare::mod_revision(key, CompareOp::Equal, revision)])
+                    .and_then([TxnOp::put(key, value, None)]);
+                client.txn(txn).await?.succeeded()
+            }
+        };
+        succeeded.then_some(()).ok_or("a swap has failed".into())
+    }
 }
 
 /// The work of a run. Responses count if they arrive between `begin` and `end`.
 #[derive(Clone, Copy)]
 struct Workload {
-    is_read: bool,
+    mode: &'static str,
     clients: usize,
     keys: &'static [String],
     value: &'static [u8],
@@ -71,10 +104,11 @@ async fn run_client(mut store: Store, number: usize, workload: Workload) -> Resu
     let mut requests = 0.0;
     loop {
         let key = &workload.keys[key_index % workload.keys.len()];
-        if workload.is_read {
-            store.get(key).await?;
-        } else {
-            store.put(key, workload.value).await?;
+        match workload.mode {
+            "get" => store.get(key).await?,
+            "get-prefix" => store.get_prefix(workload.keys.len()).await?,
+            "swap" => store.swap(key, workload.value).await?,
+            _ => store.put(key, workload.value).await?,
         }
         let now = Instant::now();
         let overlap = now
@@ -97,13 +131,14 @@ async fn main() -> Result<()> {
     let string_field = |name: &str| load[name].as_str().ok_or(format!("{name} is missing"));
     let number = |name: &str| load[name].as_f64().ok_or(format!("{name} is missing"));
     let mut store = Store::connect(string_field("store")?, string_field("endpoints")?).await?;
+    let mode = &*string_field("mode")?.to_owned().leak();
+    let prefix = if mode == "get-prefix" { LISTED_PREFIX } else { "/bench/" };
     let keys: Vec<String> = (0..number("keys")? as usize)
-        .map(|key| format!("/bench/{key}"))
+        .map(|key| format!("{prefix}{key}"))
         .collect();
     let (keys, value) = (&*keys.leak(), &*vec![b'v'; number("value_bytes")? as usize].leak());
-    let is_read = string_field("mode")? == "get";
     store.put(&keys[0], value).await?;
-    if is_read {
+    if mode != "put" {
         fill(&store, keys, value).await?;
     }
 
@@ -111,7 +146,7 @@ async fn main() -> Result<()> {
     let end = begin + Duration::from_secs_f64(number("seconds")?);
     let clients = number("clients")? as usize;
     let workload = Workload {
-        is_read,
+        mode,
         clients,
         keys,
         value,
