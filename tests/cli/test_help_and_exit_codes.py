@@ -255,7 +255,8 @@ def test_node_errors_map_to_exit_codes(run_fake, node, error, code):
     # Only NoLeader is retried until the timeout.
     result = run_fake("get", "/k", "--timeout", "1s" if isinstance(error, errors.NoLeader) else "30s")
     assert (result.code, result.out) == (code, "")
-    assert result.err == f"error: {type(error).__name__}: {error.message}\n"
+    remedy = ". Without a quorum, pass --consistency stale; the result may then lack acknowledged writes"
+    assert result.err == f"error: {type(error).__name__}: {error.message}{remedy if code == 4 else ''}\n"
 
 
 def test_write_without_response_exits_with_code_5(run_fake, node):

@@ -483,10 +483,10 @@ def test_internal_value_error_is_not_a_bad_request(monkeypatch):
 
 def test_requests_per_client_message_are_limited():
     node = SteppedNode(replace(Config(), body_max_requests=3))
-    node.kv.receive(CLIENTS, FromClient(ENVELOPE, pack_request("get", 5, "/a") * 3), node.now)
+    node.kv.receive(CLIENTS, FromClient(ENVELOPE, pack_request("get", 5, "/a", consistency="session") * 3), node.now)
     node.settle()
     assert [reply[1:3] for reply in node.replies.pop(ENVELOPE)] == [(5, 0)] * 3
-    node.kv.receive(CLIENTS, FromClient(ENVELOPE, pack_request("get", 5, "/a") * 4), node.now)
+    node.kv.receive(CLIENTS, FromClient(ENVELOPE, pack_request("get", 5, "/a", consistency="session") * 4), node.now)
     node.settle()
     assert [reply[1:3] for reply in node.replies.pop(ENVELOPE)] == [(5, 0)] * 3 + [(0, errors.InvalidArgument.code)]
     assert node.call("get", "/a")[0] == 0

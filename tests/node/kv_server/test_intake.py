@@ -26,7 +26,7 @@ def node(tmp_path, monkeypatch):
 
 
 def send(node, user, connection, request_id, key_bytes=LARGE_BYTES):
-    body = pack_request("get", request_id, "k" * key_bytes)
+    body = pack_request("get", request_id, "k" * key_bytes, consistency="session")
     node.kv.receive(CLIENTS, FromClient((b"%d" % connection,), body, node.keys[user]), node.now)
 
 

@@ -17,6 +17,11 @@ from tests.support.stepped.stepped_node import ENVELOPE, SteppedNode
 OTHER_ENVELOPE = (b"other", b"")
 
 
+def pack_session_read(*arguments, **header):
+    """A linearizable read would reach the queue only after its round."""
+    return pack_request(*arguments, consistency="session", **header)
+
+
 def node_with_keys(records, size=10, **settings):
     node = SteppedNode(replace(Config(), **settings))
     for number in range(records):
@@ -47,7 +52,7 @@ def test_overloaded_node_serves_reads_while_their_responses_can_still_arrive():
     slack_ms = []
     for _ in range(300):
         node.now += 2
-        send_body(node, ENVELOPE, *[pack_request("get", node.now + 200, "/k0000", timeout_ms=200)] * 10)
+        send_body(node, ENVELOPE, *[pack_session_read("get", node.now + 200, "/k0000", timeout_ms=200)] * 10)
         node.step(KV)
         slack_ms += [reply[1] - node.now for reply in node.replies.pop(ENVELOPE) if reply[2] == 0]
     assert len(slack_ms) >= 300
@@ -57,7 +62,7 @@ def test_overloaded_node_serves_reads_while_their_responses_can_still_arrive():
 def test_reads_beyond_budget_are_deferred_in_order():
     """A rejection would not help, because the retries would be rejected too."""
     node = node_with_keys(1, size=300_000, turn_reply_max_bytes=1 << 20)
-    send_body(node, ENVELOPE, *[pack_request("get", number, "/k0000") for number in range(50)])
+    send_body(node, ENVELOPE, *[pack_session_read("get", number, "/k0000") for number in range(50)])
     assert iterations_until_idle(node) >= 25
     assert [reply[1:3] for reply in node.replies.pop(ENVELOPE)] == [(number, 0) for number in range(50)]
 
@@ -69,7 +74,7 @@ def test_reads_beyond_budget_are_deferred_in_order():
 def test_large_write_responses_are_deferred_in_order(op, arguments):
     """Otherwise one frame of small requests could make a node encode a gigabyte at once."""
     node = node_with_keys(1, size=300_000, turn_reply_max_bytes=1 << 20)
-    send_body(node, ENVELOPE, *[pack_request(op, number, *arguments) for number in range(50)])
+    send_body(node, ENVELOPE, *[pack_session_read(op, number, *arguments) for number in range(50)])
     assert iterations_until_idle(node) >= 25
     assert [reply[1:3] for reply in node.replies.pop(ENVELOPE)] == [(number, 0) for number in range(50)]
 
@@ -80,7 +85,7 @@ def test_deferred_write_responses_are_bounded():
     If only writes were counted, responses could pile up behind a slow reader.
     """
     node = node_with_keys(1, size=300_000, turn_reply_max_bytes=1 << 20, waiting_max_commands=40)
-    request = pack_request("txn", 1, (), (("get", "/k0000"),))
+    request = pack_session_read("txn", 1, (), (("get", "/k0000"),))
     pending_counts = []
     for _ in range(20):
         send_body(node, ENVELOPE, *[request] * 5)
@@ -96,15 +101,15 @@ def test_completed_write_does_not_count_as_pending_read():
     """Otherwise one transaction would make the node reject all later transactions of its connection for seconds."""
     node = node_with_keys(1, waiting_max_commands=2)
     for _ in range(3):
-        send_body(node, ENVELOPE, pack_request("txn", 1, (), (("get", "/k0000"),)))
+        send_body(node, ENVELOPE, pack_session_read("txn", 1, (), (("get", "/k0000"),)))
         node.settle()
     assert [reply[2] for reply in node.replies.pop(ENVELOPE)] == [0, 0, 0]
 
 
 def test_single_read_overtakes_backlog_of_another_client():
     node = node_with_keys(100, turn_work_max=500)
-    send_body(node, ENVELOPE, *[pack_request("range", number, "/") for number in range(50)])
-    send_body(node, OTHER_ENVELOPE, pack_request("get", 1, "/k0001"))
+    send_body(node, ENVELOPE, *[pack_session_read("range", number, "/") for number in range(50)])
+    send_body(node, OTHER_ENVELOPE, pack_session_read("get", 1, "/k0001"))
     for _ in range(2):
         node.step(KV)
     assert [reply[1:3] for reply in node.replies[OTHER_ENVELOPE]] == [(1, 0)]
@@ -116,8 +121,8 @@ def test_single_read_overtakes_backlog_of_another_client():
 @pytest.mark.parametrize(("get_count", "range_count"), [(0, 60), (500, 100)])
 def test_scans_end_an_iteration_early_unless_it_is_long_anyway(get_count, range_count):
     node = node_with_keys(100)
-    send_body(node, ENVELOPE, *[pack_request("get", number, "/k0000") for number in range(get_count)])
-    send_body(node, OTHER_ENVELOPE, *[pack_request("range", number, "/") for number in range(100)])
+    send_body(node, ENVELOPE, *[pack_session_read("get", number, "/k0000") for number in range(get_count)])
+    send_body(node, OTHER_ENVELOPE, *[pack_session_read("range", number, "/") for number in range(100)])
     node.step(KV)
     assert len(node.replies[OTHER_ENVELOPE]) == range_count
 
@@ -125,8 +130,8 @@ def test_scans_end_an_iteration_early_unless_it_is_long_anyway(get_count, range_
 def test_first_get_overtakes_the_first_scans_of_many_connections():
     node = node_with_keys(100, turn_work_max=500)
     for number in range(50):
-        send_body(node, (b"%d" % number, b""), pack_request("range", 1, "/"))
-    send_body(node, OTHER_ENVELOPE, pack_request("get", 1, "/k0001"))
+        send_body(node, (b"%d" % number, b""), pack_session_read("range", 1, "/"))
+    send_body(node, OTHER_ENVELOPE, pack_session_read("get", 1, "/k0001"))
     for _ in range(2):
         node.step(KV)
     assert OTHER_ENVELOPE in node.replies
@@ -147,7 +152,7 @@ def test_users_get_equal_shares_and_divide_them_among_connections():
 def test_queued_reads_of_closed_connection_are_dropped():
     """Otherwise a client that opens and closes connections could use up the budget of every iteration."""
     node = node_with_keys(100, turn_work_max=500)
-    requests = [pack_request("range", number, "/") for number in range(50)]
+    requests = [pack_session_read("range", number, "/") for number in range(50)]
     send_body(node, ENVELOPE, *requests)
     node.kv.receive(CLIENTS, ClientDisconnected(ENVELOPE[0]), node.now)
     assert iterations_until_idle(node) < 5
@@ -164,10 +169,10 @@ def test_long_scan_at_past_revision_spans_several_loop_iterations():
     revision = node.machine.revision
     for start in range(0, 21_000, 500):
         numbers = range(start, start + 500)
-        send_body(node, ENVELOPE, *[pack_request("put", number, f"/a{number:05}", b"") for number in numbers])
+        send_body(node, ENVELOPE, *[pack_session_read("put", number, f"/a{number:05}", b"") for number in numbers])
         node.settle()
     node.replies.clear()
-    send_body(node, ENVELOPE, pack_request("range", 1, "/", None, None, revision))
+    send_body(node, ENVELOPE, pack_session_read("range", 1, "/", None, None, revision))
     iterations = 0
     while not node.replies.get(ENVELOPE):
         node.step(KV)
@@ -185,7 +190,7 @@ def test_long_scan_at_past_revision_spans_several_loop_iterations():
 
 def test_queued_read_times_out_at_deadline():
     node = node_with_keys(100, turn_work_max=100)
-    send_body(node, ENVELOPE, *[pack_request("range", number, "/", timeout_ms=100) for number in range(10)])
+    send_body(node, ENVELOPE, *[pack_session_read("range", number, "/", timeout_ms=100) for number in range(10)])
     node.step(KV)
     node.now += 200
     node.settle()
@@ -196,8 +201,8 @@ def test_queued_read_times_out_at_deadline():
 
 def test_one_client_is_limited_to_quarter_of_read_queue():
     node = node_with_keys(100, turn_work_max=100, waiting_max_commands=40)
-    send_body(node, ENVELOPE, *[pack_request("range", number, "/") for number in range(20)])
-    send_body(node, OTHER_ENVELOPE, *[pack_request("range", number, "/") for number in range(5)])
+    send_body(node, ENVELOPE, *[pack_session_read("range", number, "/") for number in range(20)])
+    send_body(node, OTHER_ENVELOPE, *[pack_session_read("range", number, "/") for number in range(5)])
     node.settle()
     assert [reply[2] for reply in node.replies[ENVELOPE]].count(Overloaded.code) == 9
     assert [reply[2] for reply in node.replies[OTHER_ENVELOPE]] == [0] * 5
@@ -205,7 +210,7 @@ def test_one_client_is_limited_to_quarter_of_read_queue():
 
 def test_watch_polls_count_against_per_iteration_read_budget():
     node = node_with_keys(100, turn_work_max=1_000)
-    send_body(node, ENVELOPE, *[pack_request("watch_poll", number, "/none", 1) for number in range(50)])
+    send_body(node, ENVELOPE, *[pack_session_read("watch_poll", number, "/none", 1) for number in range(50)])
     assert iterations_until_idle(node) >= 10
     assert [reply[2] for reply in node.replies[ENVELOPE]] == [0] * 50
 
@@ -216,7 +221,7 @@ def test_concurrent_admin_queries_share_one_consensus_request():
     for op, message_name in (("status", "StatusRequest"), ("members", "LeaderRequest")):
         node.sent.clear()
         node.replies.clear()
-        send_body(node, ENVELOPE, *[pack_request(op, number) for number in range(1_000)])
+        send_body(node, ENVELOPE, *[pack_session_read(op, number) for number in range(1_000)])
         node.settle()
         assert [reply[2] for reply in node.replies[ENVELOPE]] == [0] * 1_000
         assert {kind.__name__: count for kind, count in node.sent.items()}[message_name] == 1

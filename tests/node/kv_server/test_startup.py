@@ -30,11 +30,10 @@ def node(tmp_path):
     return node
 
 
-@pytest.mark.parametrize("level", [None, "session"])
-def test_restarted_node_serves_after_applying_read_index(node, level):
+def test_restarted_node_serves_after_applying_read_index(node):
     """If the term is unchanged, the log has many entries of that term, so applying the first proves nothing."""
     node.receive_from_consensus(FOLLOWER)
-    node.send_and_run("get", 1, "/k", consistency=level)
+    node.send_and_run("get", 1, "/k")
     node.receive_from_consensus(local.ReadReady(FIRST_READ_INDEX_ID, 2))
     node.commit(NOOP)
     assert not node.kv.ready
@@ -43,7 +42,7 @@ def test_restarted_node_serves_after_applying_read_index(node, level):
     node.commit(put(2, "/k"))
     assert node.kv.ready
     assert node.peek(OpenPort)
-    node.send_and_run("get", 2, "/k", consistency=level)
+    node.send_and_run("get", 2, "/k")
     assert node.replies(2)[0][2][1] == b"v"
 
 
@@ -125,7 +124,9 @@ def test_client_messages_are_buffered_during_long_apply(node):
     Excess messages stay with the sender.
     """
     node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_READ_INDEX_ID, 0))
-    unread_messages = [FromClient(ENVELOPE, pack_request("get", request_id, "/k")) for request_id in (1, 2)]
+    unread_messages = [
+        FromClient(ENVELOPE, pack_request("get", request_id, "/k", consistency="session")) for request_id in (1, 2)
+    ]
     node.kv.postpone(lambda: (unread_messages.pop(0),) if unread_messages else None)
     assert not unread_messages
     assert node.kv.next_timer() <= node.now
