@@ -133,7 +133,7 @@ def assign_free_topics(store: MetadataStore, leadership: Lock) -> None:
 
 def list_names(store: MetadataStore, prefix: str) -> list[str]:
     """Return the keys under a prefix, without the prefix. The result includes all writes of earlier leaders."""
-    return [key.removeprefix(prefix) for key in store.keys(prefix, consistency="linearizable")]
+    return [key.removeprefix(prefix) for key in store.keys(prefix)]
 
 
 def main(name: str, config_file: str) -> None:
