@@ -40,6 +40,7 @@ TIMEOUT_MS = 5_000 * TIME_SCALE
 """The clients' default timeout, unless it is scaled."""
 TTL_MS = 10_000 * TIME_SCALE
 """The TTL of the lease and the lock, which are renewed every few seconds."""
+FINAL_LEASE_TTL_MS = 3_600_000
 CATCH_UP_LIMIT_S = 30.0
 """How long the watch may take to get the last changes."""
 
@@ -120,8 +121,8 @@ class UpgradeClients:
             self.put_counts[key] = 1
             while await self._should_continue():
                 assert await self._timed(store.get(key)), "the key of the lease is missing"
-            # Detach the key from the lease, so that it remains for the final comparison.
-            await self._timed(store.put(key, 2))
+            # The key must remain for the final comparison, and older clients lack `keep_lease`.
+            await self._timed(store.put(key, 2, lease=await store.lease_grant(FINAL_LEASE_TTL_MS)))
             self.put_counts[key] = 2
 
     async def _watch(self, store: AsyncMetadataStore, _: str) -> None:

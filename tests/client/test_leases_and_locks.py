@@ -282,7 +282,7 @@ async def test_leader_keeps_lock_after_new_values_until_real_loss(danube_node, m
         elif loss == "revoke":
             await store.lease_revoke(leader)
         else:
-            await store.put(leader.key, "theirs", lease=other_lease if loss == "other lease" else 0)
+            await store.put(leader.key, "theirs", lease=other_lease if loss == "other lease" else 0, keep_lease=False)
         assert await asyncio.wait_for(states.get(), LIMIT_S) is State.LOST
         await leader.aclose()
 

@@ -53,7 +53,7 @@ def test_keys_and_prefixes_use_the_string_value(client, wrap):
 
     assert client.compare_and_swap(key, 1.0, 2)
     assert client.put_with_ttl(key, 3, 60_000)
-    assert client.put_many({key: 4}) == 1
+    assert client.put_many({key: 4}, keep_lease=False) == 1
     assert [client.get(key)] == list(client.get_many([key])) == client.range(prefix, wrap("/app0"))
     assert client.keys(prefix) == client.get_children(wrap("/app")) == ["/app/é"]
 

@@ -108,7 +108,7 @@ def test_break_keeps_key_that_changed_after_it_was_read(live_node, run_live, mon
 
     def read_then_overwrite(store, *args, **options):
         records = get_prefix(store, *args, **options)
-        store.put(records[0].key, b"permanent")
+        store.put(records[0].key, b"permanent", keep_lease=False)
         return records
 
     with MetadataStore(live_node.endpoint) as store, store.lease() as lease:

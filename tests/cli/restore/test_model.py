@@ -95,7 +95,10 @@ class Scenario:
 
     def transact(self, changes=None):
         changes = changes or self._random_changes()
-        steps = [Key(key).put(new[0], lease=new[1]) if new else Key(key).delete() for key, new in changes.items()]
+        steps = [
+            Key(key).put(new[0], lease=new[1], keep_lease=False) if new else Key(key).delete()
+            for key, new in changes.items()
+        ]
         self.store.txn(when().then(*steps))
         self.model.write(changes)
 

@@ -56,7 +56,10 @@ class LeaseObserver(Machine):
         key_owner = self.users.by_key.get(session[0]) if type(session) is tuple else None
         if key_owner is None or op not in ("put", "lease_keep_alive", "lease_revoke", "lease_time_to_live"):
             return None
-        lease_id = arguments[3] if op == "put" else arguments[0][0] if op == "lease_keep_alive" else arguments[0]
+        if op == "put":
+            lease_id = arguments[3] if len(arguments) > 3 else 0
+        else:
+            lease_id = arguments[0][0] if op == "lease_keep_alive" else arguments[0]
         lease = self.leases.get(lease_id)
         keys = None if lease is None else tuple(lease.keys)
         return LeaseUse(op, key_owner.user, self.feature_level, keys) if lease_id else None
