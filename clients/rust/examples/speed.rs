@@ -37,7 +37,7 @@ async fn main() -> Result<()> {
         let steps = batch
             .iter()
             .map(|number| Step::put(&format!("{PREFIX}{number:06}"), VALUE));
-        store.transact(&Transaction::default().then(steps)).await?;
+        let _ = store.transact(&Transaction::default().then(steps)).await?;
     }
     let memory_before = resident_kib();
     let mirror = store.mirror(PREFIX).await?;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use rmpv::Value;
 
 use crate::call::{Reply, Request};
+use crate::consistency::Consistency;
 use crate::dispatcher::Dispatcher;
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Reason, Result};
@@ -19,29 +20,6 @@ use crate::transaction::{Condition, Outcome, Output, Step, Transaction};
 use crate::wire::{empty_range_arguments, nil_or, unexpected_response, Arguments};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
-const SESSION_CONSISTENCY: &str = "session";
-
-/// The consistency level of a read.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Consistency {
-    /// The node's local data, but never older than what this client has already read or written. This is the default.
-    #[default]
-    Session,
-    /// Reflects every write acknowledged to any client before the read started. Costs a round trip between the nodes.
-    Linearizable,
-    /// The node's local data, however old.
-    Stale,
-}
-
-impl Consistency {
-    fn name(self) -> &'static str {
-        match self {
-            Consistency::Session => SESSION_CONSISTENCY,
-            Consistency::Linearizable => "linearizable",
-            Consistency::Stale => "stale",
-        }
-    }
-}
 
 /// Configures a [`Client`]. Created by [`Client::builder`].
 #[derive(Clone, Debug)]
@@ -60,7 +38,8 @@ impl Builder {
         self
     }
 
-    /// Sets the consistency level of reads that do not specify their own. The default is [`Consistency::Session`].
+    /// Sets the consistency level of reads that do not specify their own, of mirrors' listings, and of the read that
+    /// finds the start of a watch. The default is [`Consistency::Linearizable`].
     pub fn consistency(mut self, consistency: Consistency) -> Builder {
         self.consistency = consistency;
         self
@@ -94,8 +73,12 @@ impl Builder {
         }
         let keyring = Keyring::new(self.key_source)?;
         let endpoints = Endpoints::parse(&self.endpoints)?;
-        let dispatcher = Dispatcher::new(endpoints, keyring, self.timeout, self.consistency.name());
-        Ok(Client(Arc::new(dispatcher), BinaryKeys::Fail))
+        let dispatcher = Dispatcher::new(endpoints, keyring, self.timeout);
+        let read_options = ReadOptions {
+            consistency: self.consistency,
+            binary_keys: BinaryKeys::Fail,
+        };
+        Ok(Client(Arc::new(dispatcher), read_options))
     }
 }
 
@@ -111,7 +94,14 @@ impl Builder {
 /// A request starts when its future is first polled, and continues whether or not the future is polled again. Dropping
 /// the future stops the retries. A write that was already sent may still be applied.
 #[derive(Clone)]
-pub struct Client(pub(crate) Arc<Dispatcher>, pub(crate) BinaryKeys);
+pub struct Client(pub(crate) Arc<Dispatcher>, pub(crate) ReadOptions);
+
+/// The settings in which the clones of a client can differ.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReadOptions {
+    pub consistency: Consistency,
+    pub binary_keys: BinaryKeys,
+}
 
 impl fmt::Debug for Client {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -154,7 +144,24 @@ impl Client {
     /// mistaken for a complete one. [`Client::count`] and [`Client::delete_prefix`] always include them.
     #[must_use]
     pub fn skip_non_utf8_keys(&self) -> Client {
-        Client(self.0.clone(), BinaryKeys::Skip)
+        let mut client = self.clone();
+        client.1.binary_keys = BinaryKeys::Skip;
+        client
+    }
+
+    /// Returns a clone whose reads need no quorum.
+    pub(crate) fn with_session_reads(&self) -> Client {
+        let mut client = self.clone();
+        client.1.consistency = Consistency::Session;
+        client
+    }
+
+    /// Creates the request for a read of the current revision, at the client's consistency level.
+    pub(crate) fn revision_request(&self) -> Request {
+        Request {
+            consistency: self.1.consistency,
+            ..self.0.request("range", empty_range_arguments())
+        }
     }
 
     pub(crate) async fn send_request(&self, op: &'static str, arguments: Arguments) -> Result<Reply> {
@@ -187,7 +194,7 @@ impl Client {
             client: self,
             key,
             revision: None,
-            consistency: None,
+            consistency: self.1.consistency,
         }
     }
 
@@ -203,7 +210,7 @@ impl Client {
             revision: None,
             keys_only: false,
             reverse: false,
-            consistency: None,
+            consistency: self.1.consistency,
         }
     }
 
@@ -233,7 +240,7 @@ impl Client {
     /// # Errors
     /// Returns an [`Error`] if the request is rejected or times out.
     pub async fn revision(&self) -> Result<u64> {
-        Ok(self.send_request("range", empty_range_arguments()).await?.revision)
+        Ok(self.0.call(self.revision_request()).await?.revision)
     }
 
     // ---------------------------------------------------------------- writes
@@ -353,7 +360,7 @@ impl Client {
     /// A failed condition is not an error: check [`Outcome::held`].
     pub async fn transact(&self, transaction: &Transaction) -> Result<Outcome> {
         let reply = self.send_request("txn", transaction.arguments()).await?;
-        transaction.read_outcome(reply.result, reply.revision, self.1)
+        transaction.read_outcome(reply.result, reply.revision, self.1.binary_keys)
     }
 
     /// Discards the history before `revision`.
@@ -510,7 +517,7 @@ pub struct Get<'a> {
     client: &'a Client,
     key: &'a str,
     revision: Option<u64>,
-    consistency: Option<Consistency>,
+    consistency: Consistency,
 }
 
 impl<'a> Get<'a> {
@@ -524,7 +531,7 @@ impl<'a> Get<'a> {
 
     /// Overrides the client's consistency level for this read.
     pub fn consistency(mut self, consistency: Consistency) -> Get<'a> {
-        self.consistency = Some(consistency);
+        self.consistency = consistency;
         self
     }
 }
@@ -537,7 +544,7 @@ impl<'a> IntoFuture for Get<'a> {
         Box::pin(async move {
             let dispatcher = &self.client.0;
             let mut request = dispatcher.request("get", vec![self.key.into(), nil_or(self.revision)]);
-            request.consistency = self.consistency.map(Consistency::name).or(request.consistency);
+            request.consistency = self.consistency;
             Record::read_optional(&mut dispatcher.call(request).await?.result)
         })
     }
@@ -555,7 +562,7 @@ pub struct Range<'a> {
     revision: Option<u64>,
     keys_only: bool,
     reverse: bool,
-    consistency: Option<Consistency>,
+    consistency: Consistency,
 }
 
 impl<'a> Range<'a> {
@@ -587,14 +594,14 @@ impl<'a> Range<'a> {
 
     /// Overrides the client's consistency level for this read.
     pub fn consistency(mut self, consistency: Consistency) -> Range<'a> {
-        self.consistency = Some(consistency);
+        self.consistency = consistency;
         self
     }
 
     /// Raises a stale read to a session read, because a watch follows this listing and must never go back in time.
     pub(crate) fn for_watch(mut self) -> Range<'a> {
-        if self.client.0.consistency == Consistency::Stale.name() {
-            self.consistency = Some(Consistency::Session);
+        if self.consistency == Consistency::Stale {
+            self.consistency = Consistency::Session;
         }
         self
     }
@@ -622,7 +629,7 @@ impl<'a> Range<'a> {
             self.reverse.into(),
         ];
         let mut request = self.client.0.request("range", arguments);
-        request.consistency = self.consistency.map(Consistency::name).or(request.consistency);
+        request.consistency = self.consistency;
         request
     }
 }
@@ -633,7 +640,7 @@ fn advance_to_next_page(request: &mut Request, page_token: Value, revision: u64,
     request.arguments[3] = revision.into();
     request.cluster_id = cluster_id;
     // The client has seen that revision, so a session read makes a lagging node wait until it has caught up.
-    request.consistency = Some(SESSION_CONSISTENCY);
+    request.consistency = Consistency::Session;
 }
 
 impl<'a> IntoFuture for Range<'a> {
@@ -677,7 +684,7 @@ impl Pages<'_> {
         };
 
         let mut reply = self.client.0.call(request.clone()).await?;
-        let mut records = Record::read_all(&mut reply.result, self.client.1)?;
+        let mut records = Record::read_all(&mut reply.result, self.client.1.binary_keys)?;
         let page_token = reply.result.next();
         let revision = reply.result.read_u64()?;
         self.revision = revision;

@@ -132,6 +132,7 @@ pub(crate) struct ErrorResponse {
 pub(crate) const REQUEST_TOO_LARGE: u64 = 4;
 pub(crate) const TOO_MANY_OPERATIONS: u64 = 5;
 pub(crate) const FUTURE_REVISION: u64 = 8;
+pub(crate) const NO_LEADER: u64 = 12;
 pub(crate) const OVERLOADED: u64 = 13;
 const TIMEOUT: u64 = 14;
 /// The cluster ID in the request differs from the node's.

@@ -11,16 +11,12 @@
 //! ```
 //!
 //! - [`Client`] reads and writes keys. It discovers the cluster's members and retries failed requests on other nodes.
-//!   Retried writes are deduplicated, except in rare cases long after their session has expired.
+//!   Reads are [linearizable](Consistency). Retried writes are deduplicated, except in rare cases long after their
+//!   session has expired.
 //! - [`Client::watch`] streams changes in order, without gaps or duplicates, and survives node failures.
 //! - [`Client::mirror`] keeps a live copy of a prefix in memory, so reads need no network round trip.
 //! - [`Client::lease`] and [`Client::lock`] return leases and locks that a background task renews.
 //! - [`Error`] distinguishes requests that were definitely not applied from those with an uncertain outcome.
-//!
-//! # Consistency
-//!
-//! Unlike in etcd, reads are *session reads* by default. A client never sees data older than what it has already read
-//! or written, but it may miss a recent write by another client. Use [`Consistency::Linearizable`] where that matters.
 //!
 //! # Runtime and logging
 //!
@@ -39,6 +35,7 @@ mod call;
 mod check_state;
 mod client;
 mod connection;
+mod consistency;
 #[cfg(feature = "danube")]
 pub mod danube;
 mod dispatcher;
@@ -65,7 +62,8 @@ mod window;
 mod wire;
 mod write_order;
 
-pub use client::{Builder, Client, Consistency, Expected, Get, Pages, Put, Range};
+pub use client::{Builder, Client, Expected, Get, Pages, Put, Range};
+pub use consistency::Consistency;
 pub use error::{Error, Reason, Result};
 pub use lease::{Lease, Lock, LockRequest};
 pub use members::{Member, Status};
@@ -103,6 +101,28 @@ mod tests {
         let _: fn(Mirroring<'_>) -> MirrorRequest<'_> = |request| request;
         let _: fn(Watching<'_>) -> WatchRequest<'_> = |request| request;
         let _: fn(Written) -> SwapResult = Swapped::Yes;
+    }
+
+    #[test]
+    #[deny(unfulfilled_lint_expectations)]
+    fn compiler_warns_about_a_discarded_outcome_handle_or_builder() {
+        let _ = async |store: &Client, transaction: Transaction| -> Result<()> {
+            #[expect(unused_must_use)]
+            store.transact(&transaction).await?;
+            #[expect(unused_must_use)]
+            store.compare_and_swap("/a", Expected::Absent, "").await?;
+            #[expect(unused_must_use)]
+            store.lock("/a").await?;
+            #[expect(unused_must_use)]
+            store.lease(Duration::MAX).await?;
+            #[expect(unused_must_use)]
+            store.watch("/a").await?;
+            #[expect(unused_must_use)]
+            store.put("/a", "").lease(1);
+            #[expect(unused_must_use)]
+            transaction.then([Step::delete("/a")]);
+            Ok(())
+        };
     }
 
     #[test]

@@ -160,6 +160,7 @@ impl PutResult {
 
 /// The result of [`crate::Client::compare_and_swap`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "the value was not written if the result is `SwapResult::No`"]
 pub enum SwapResult {
     /// The comparison succeeded and the new value was written.
     Yes(PutResult),

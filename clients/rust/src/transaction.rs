@@ -247,6 +247,7 @@ impl Transaction {
 
 /// The result of a [`Transaction`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "the `then` branch has not run if a condition failed: check `held`"]
 pub struct Outcome {
     /// Whether all conditions held, so that the `then` branch ran.
     pub held: bool,

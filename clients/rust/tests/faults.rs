@@ -3,7 +3,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use danube_raft_client::{Client, Kind, State};
+use danube_raft_client::{Client, Consistency, Kind, State};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
@@ -61,6 +61,35 @@ async fn writes_are_applied_exactly_once_across_a_leader_kill() {
         .unwrap()
         .iter()
         .all(|record| record.version == WRITES as u64));
+}
+
+#[tokio::test]
+async fn default_read_sees_the_write_of_another_client_and_needs_a_quorum() {
+    let mut cluster = Cluster::start(3);
+    let writer = cluster.client();
+    let builder = |index: usize| Client::builder(&cluster.nodes[index].endpoint).key_file("");
+    let readers = [0, 1, 2].map(|index| builder(index).timeout(WAIT_LIMIT).build().unwrap());
+    let survivor = builder(0).timeout(Duration::from_secs(2)).build().unwrap();
+    for reader in readers.iter().cycle().take(30) {
+        let written = writer.put("/a", "1").await.unwrap();
+        assert_eq!(reader.get("/a").await.unwrap().unwrap().version, written.version);
+    }
+
+    cluster.nodes[1].kill();
+    cluster.nodes[2].kill();
+    let (get, range, mirror) = tokio::join!(survivor.get("/a"), survivor.range("/"), survivor.mirror("/"));
+    for error in [get.unwrap_err(), range.unwrap_err(), mirror.unwrap_err()] {
+        assert_eq!(error.message().matches("level \"stale\" works").count(), 1, "{error}");
+    }
+    for level in [Consistency::Session, Consistency::Stale] {
+        assert!(readers[0].get("/a").consistency(level).await.unwrap().is_some());
+    }
+    assert_eq!(readers[0].members().await.unwrap().len(), 3);
+    #[cfg(feature = "danube")]
+    {
+        let store = timeout(WAIT_LIMIT, danube_raft_client::danube::Store::open(&readers[0])).await;
+        assert!(store.unwrap().unwrap().mirror().get("/a").unwrap().is_some());
+    }
 }
 
 /// Passes the endpoints to the child process that holds the lock.

@@ -29,10 +29,8 @@ async fn paginated_range_is_complete_at_one_revision() {
     let puts = (0..7_000).map(|number| Step::put(&format!("/many/{number:04}"), "x"));
     let puts: Vec<Step> = puts.collect();
     for batch in puts.chunks(128) {
-        store
-            .transact(&Transaction::default().then(batch.to_vec()))
-            .await
-            .unwrap();
+        let transaction = Transaction::default().then(batch.to_vec());
+        assert!(store.transact(&transaction).await.unwrap().held);
     }
     let listing = store.range("/many/").await.unwrap();
     assert_eq!(listing.records.len(), 7_000);
@@ -145,7 +143,7 @@ async fn largest_value_and_revision_reach_reads_and_watches() {
         for round in 0..2 {
             let value = vec![round; value_bytes];
             let puts = (0..key_count).map(|number| Step::put(&format!("{prefix}{number}"), value.clone()));
-            store.transact(&Transaction::when([]).then(puts)).await.unwrap();
+            assert!(store.transact(&Transaction::when([]).then(puts)).await.unwrap().held);
             for _ in 0..key_count {
                 let event = changes.next().await.unwrap().unwrap();
                 assert!(event.record.value == value);

@@ -132,7 +132,7 @@ async fn write_many(store: &Client) {
         .collect();
     for batch in transactions.chunks(50) {
         for outcome in join_all(batch.iter().map(|part| store.transact(part))).await {
-            outcome.unwrap();
+            assert!(outcome.unwrap().held);
         }
     }
 }

@@ -70,7 +70,7 @@ pub(super) struct AttemptHistory<'a> {
     /// The number of backoffs after an error, since the last progress.
     pub backoff_count: u32,
 
-    /// The last error response to an attempt that was current.
+    /// The last error response to an attempt that was current, or the last `NoLeader` of a linearizable read.
     pub last_error: Option<Error>,
 }
 

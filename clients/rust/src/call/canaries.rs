@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::time_limits::MAX_SERVER_TIMEOUT;
 use crate::attempt::{milliseconds, Attempt};
 use crate::connection::ResponseDeadline;
+use crate::consistency::Consistency;
 use crate::endpoints::Endpoints;
 use crate::error::OVERLOADED;
 use crate::session::Session;
@@ -17,9 +18,9 @@ use crate::silence::{Traffic, Trial};
 use crate::wire::{empty_range_arguments, encode, Header, Response};
 
 /// The two reads of a canary, and their consistency levels.
-const CANARY_READS: [(Traffic, &str); 2] = [
-    (Traffic::StaleCanary, "stale"),
-    (Traffic::LinearizableCanary, "linearizable"),
+const CANARY_READS: [(Traffic, Consistency); 2] = [
+    (Traffic::StaleCanary, Consistency::Stale),
+    (Traffic::LinearizableCanary, Consistency::Linearizable),
 ];
 
 #[derive(Debug)]
@@ -60,7 +61,7 @@ impl<'a> Canaries<'a> {
                 };
                 self.trials.insert(id, trial);
 
-                let header = Header::new(id, milliseconds(timeout).max(1), Some(consistency));
+                let header = Header::new(id, milliseconds(timeout).max(1), consistency);
                 let body = encode("range", &header, &empty_range_arguments());
                 let read = Attempt::new(id, name.clone(), body, now + timeout, response_deadline);
                 reads.push((read, index == suspect_index));

@@ -10,6 +10,10 @@ use crate::attempt::milliseconds;
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Reason};
 
+/// The nodes' errors end with the same sentence, except in release 0.11.0.
+const STALE_READ_HINT: &str =
+    "Without a quorum, only the consistency level \"stale\" works, and it may miss acknowledged writes";
+
 /// Builds the error for a request that has sent no attempt within `timeout`.
 pub(super) fn build_unsent_error(
     op: &str,
@@ -55,6 +59,16 @@ pub(super) fn build_sent_error(op: &str, history: &AttemptHistory, endpoints: &E
     match &history.last_error {
         Some(error) => error.clone(),
         None => Error::Rejected(Reason::Timeout, message + hint),
+    }
+}
+
+/// Adds the level that would work without a quorum to the error of a linearizable read.
+pub(super) fn suggest_stale_read(error: Error) -> Error {
+    match error {
+        Error::Rejected(reason, message) if !message.ends_with(STALE_READ_HINT) => {
+            Error::Rejected(reason, format!("{message}. {STALE_READ_HINT}"))
+        }
+        _ => error,
     }
 }
 

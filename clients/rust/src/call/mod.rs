@@ -39,8 +39,9 @@ use rmpv::Value;
 use tokio::time::Instant;
 
 use crate::attempt::{milliseconds, Attempt};
+use crate::consistency::Consistency;
 use crate::endpoints::Endpoints;
-use crate::error::{Error, ErrorResponse, Reason, Result, CLUSTER_ID_MISMATCH};
+use crate::error::{Error, ErrorResponse, Reason, Result, CLUSTER_ID_MISMATCH, NO_LEADER};
 use crate::hedging::{LatencyClass, MAX_HEDGED_REQUEST_BYTES};
 use crate::pacing::Pacing;
 use crate::retry_budget::SUCCESSES_PER_RETRY;
@@ -51,7 +52,7 @@ use crate::wire::{encode, Fields, Header, Response, MAX_REQUEST_BYTES};
 use crate::write_order::QueuePosition;
 use attempt_history::{AttemptHistory, SentAttempt};
 use canaries::Canaries;
-use final_errors::{build_cluster_switch_error, build_sent_error, build_unsent_error};
+use final_errors::{build_cluster_switch_error, build_sent_error, build_unsent_error, suggest_stale_read};
 use handshake_failures::HandshakeFailures;
 use request::LOCK_WAIT_ARGUMENT_INDEX;
 use retry_policy::{ErrorDecision, RetryPolicy, TimeoutDecision};
@@ -227,7 +228,7 @@ impl<'a> Call<'a> {
             if admitting_endpoint_index != Some(self.endpoint_index) {
                 self.queue_position = None;
                 self.history.record_limit_query();
-                body = encode("status", &Header::new(id, 0, None), &[]);
+                body = encode("status", &Header::new(id, 0, Consistency::Session), &[]);
             }
         }
 
@@ -242,7 +243,7 @@ impl<'a> Call<'a> {
         })
     }
 
-    fn encode_request(&mut self, id: u64, consistency: Option<&'static str>, now: Instant) -> Result<Vec<u8>> {
+    fn encode_request(&mut self, id: u64, consistency: Consistency, now: Instant) -> Result<Vec<u8>> {
         let timeout = self.time_limits.node_timeout(&self.history, now);
         let mut header = Header::new(id, milliseconds(timeout).max(1), consistency);
         header.min_revision = self.history.pin_min_revision(self.session);
@@ -658,6 +659,10 @@ impl<'a> Call<'a> {
         }
         // The error of a hedge or of an earlier attempt causes no retry and no outcome.
         if id != self.history.current_id {
+            if self.request.is_quorum_read() && error_response.status == NO_LEADER {
+                // It explains the timeout, if the current attempt waits at a frozen node.
+                self.history.last_error = Some(error_response.into_error());
+            }
             return Ok(());
         }
 
@@ -722,7 +727,12 @@ impl<'a> Call<'a> {
         if self.history.sent_count() == 0 {
             return build_unsent_error(op, &self.history, &self.handshake_failures, self.endpoints, timeout);
         }
-        build_sent_error(op, &self.history, self.endpoints, timeout)
+        let error = build_sent_error(op, &self.history, self.endpoints, timeout);
+        let may_lack_quorum = self.history.last_error.is_none() || error.reason() == Some(Reason::NoLeader);
+        if self.request.is_quorum_read() && may_lack_quorum {
+            return suggest_stale_read(error);
+        }
+        error
     }
 }
 

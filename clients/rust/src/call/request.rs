@@ -5,6 +5,7 @@ use std::time::Duration;
 use rmpv::Value;
 
 use super::operation_traits::{OperationTraits, ResultRecords};
+use crate::consistency::Consistency;
 use crate::error::{ErrorResponse, REQUEST_TOO_LARGE, TOO_MANY_OPERATIONS};
 use crate::hedging::LatencyClass;
 use crate::wire::{Arguments, Fields, DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_OPS};
@@ -18,7 +19,7 @@ pub(crate) struct Request {
     pub op: &'static str,
     pub arguments: Arguments,
     pub timeout: Duration,
-    pub consistency: Option<&'static str>,
+    pub consistency: Consistency,
     /// The cluster that the request is bound to by an earlier request, or 0 if it is not bound.
     pub cluster_id: u64,
     /// Disables retries. The single attempt may take until the deadline.
@@ -42,6 +43,11 @@ impl Request {
         OperationTraits::of(self.op)
     }
 
+    /// Whether the request is a read that the leader must confirm.
+    pub(super) fn is_quorum_read(&self) -> bool {
+        self.consistency == Consistency::Linearizable
+    }
+
     /// How long a node may hold the request before it responds. This is zero except for a lock.
     pub(super) fn lock_wait(&self) -> Duration {
         if !self.traits().is_lock {
@@ -56,18 +62,18 @@ impl Request {
             return None;
         }
         match (self.traits().latency_class, self.consistency) {
-            (Some(LatencyClass::LocalRead), Some("linearizable")) => Some(LatencyClass::QuorumRead),
+            (Some(LatencyClass::LocalRead), Consistency::Linearizable) => Some(LatencyClass::QuorumRead),
             (latency_class, _) => latency_class,
         }
     }
 
     /// The consistency level of a hedge.
-    pub(super) fn hedge_consistency(&self) -> Option<&'static str> {
-        let is_session_read = matches!(self.consistency, None | Some("session")) && !self.traits().has_side_effects;
+    pub(super) fn hedge_consistency(&self) -> Consistency {
+        let is_session_read = self.consistency == Consistency::Session && !self.traits().has_side_effects;
         if is_session_read {
             // A partitioned or lagging node may serve a session read sooner than any other, but must not win the
             // client.
-            return Some("linearizable");
+            return Consistency::Linearizable;
         }
         self.consistency
     }

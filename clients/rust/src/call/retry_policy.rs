@@ -121,7 +121,7 @@ impl RetryPolicy<'_> {
     pub fn route(&self, endpoint_index: usize) -> Route {
         let traffic = if self.traits.has_side_effects {
             Traffic::SideEffect
-        } else if self.request.consistency == Some("linearizable") {
+        } else if self.request.is_quorum_read() {
             Traffic::LinearizableRead
         } else {
             Traffic::Read

@@ -47,7 +47,7 @@ pub fn request(op: &'static str, timeout_ms: u64) -> Request {
         op,
         arguments,
         timeout: ms(timeout_ms),
-        consistency: None,
+        consistency: Consistency::Session,
         cluster_id: 0,
         is_single_attempt: false,
     }
@@ -588,7 +588,7 @@ fn lower_limit_of_another_node_leaves_a_large_write_uncertain() {
 fn oversized_retry_of_a_sent_write_is_uncertain() {
     let session = leak(Session::new());
     while session.request_id() < 125 {}
-    let mut header = Header::new(127, 5_000, None);
+    let mut header = Header::new(127, 5_000, Consistency::Session);
     header.session = Some((session.client_id, 1, 1));
     let sample_body = encode("put", &header, &sized_put(70_000).arguments);
     let put = sized_put(MAX_REQUEST_BYTES - (sample_body.len() - 70_000));
@@ -692,15 +692,49 @@ fn hedge_rejection_does_not_settle_the_first_attempt() {
     }
 }
 
+fn start_quorum_read() -> Harness {
+    let read = Request {
+        consistency: Consistency::Linearizable,
+        ..request("get", 2_000)
+    };
+    start_request("follower:1,frozen:2,other:3", read)
+}
+
+#[test]
+fn linearizable_read_waits_at_its_node_through_an_election() {
+    let mut harness = start_quorum_read();
+    let first = harness.send();
+    assert_eq!(u64_field(&first, 3), 1_950, "the timeout at the node");
+    harness.resend();
+    harness.now += ms(500);
+    assert!(harness.respond(first.id, CLUSTER_ID, 4).unwrap().is_some());
+}
+
+#[test]
+fn linearizable_read_without_a_quorum_names_the_level_that_works() {
+    for (status, reason) in [(None, Reason::Timeout), (Some(NO_LEADER), Reason::NoLeader)] {
+        let mut harness = start_quorum_read();
+        let first = harness.send();
+        harness.resend();
+        if let Some(status) = status {
+            harness.reject(first.id, status).unwrap();
+        }
+        let error = harness.error_at_deadline();
+        assert_eq!(error.reason(), Some(reason));
+        assert!(error.message().contains("consistency level \"stale\""), "{error}");
+        assert_eq!(suggest_stale_read(error.clone()), error);
+    }
+}
+
 #[test]
 fn hedge_of_a_session_read_is_linearizable() {
     for (op, consistency, expected) in [
-        ("get", "session", "linearizable"),
-        ("get", "stale", "stale"),
-        ("put", "session", "session"),
+        ("get", Consistency::Session, "linearizable"),
+        ("get", Consistency::Stale, "stale"),
+        ("put", Consistency::Session, "session"),
     ] {
         let (mut harness, _) = start_slow_call(Request {
-            consistency: Some(consistency),
+            consistency,
             ..request(op, 5_000)
         });
         let hedge = harness.call.next_hedge(harness.now).unwrap().unwrap();

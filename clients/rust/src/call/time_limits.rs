@@ -32,6 +32,8 @@ const MAX_LATENCY_FRACTION: f64 = 0.6;
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 /// A node works on a request for at most this long.
 pub(super) const MAX_SERVER_TIMEOUT: Duration = Duration::from_secs(60);
+/// A node gives up a linearizable read this long before the deadline, so that the client learns the cause.
+const REJECTION_MARGIN: Duration = Duration::from_millis(50);
 /// A shorter timeout says nothing about a connection.
 const RESPONSE_WAIT_MIN: Duration = Duration::from_secs(1);
 /// A busy or distant node may report a timeout this much too late.
@@ -150,9 +152,14 @@ impl<'a> TimeLimits<'a> {
 
     /// How long the node may work on an attempt that starts now.
     pub fn node_timeout(&self, history: &AttemptHistory, now: Instant) -> Duration {
-        // A read times out with its attempt. A write runs until the deadline, because a late success still counts.
+        let remaining_time = self.deadline - now;
+        // A request that needs the leader waits at its node through an election, because a late success still counts.
+        // Any other request times out with its attempt.
         let max_timeout = if self.traits.is_write {
             MAX_SERVER_TIMEOUT
+        } else if self.request.is_quorum_read() {
+            let margin = REJECTION_MARGIN.min(remaining_time / 10);
+            MAX_SERVER_TIMEOUT.min(remaining_time.saturating_sub(margin))
         } else if self.traits.extends_lease {
             // A late success counts too, but a stalled node must respond before the second retry replaces a connection.
             2 * self.attempt_timeout.max(self.endpoints.estimate_latency(true))
@@ -160,7 +167,7 @@ impl<'a> TimeLimits<'a> {
             self.response_timeout(history, now) + self.remaining_lock_wait(now)
         };
 
-        let timeout = (self.deadline - now).min(max_timeout);
+        let timeout = remaining_time.min(max_timeout);
         if self.traits.reports_progress {
             return DELETE_PROGRESS_INTERVAL.min(timeout / 2);
         }

@@ -41,6 +41,7 @@ pub enum Membership<Raft> {
 /// Everything that a Danube broker otherwise gets from its embedded Raft node. Created by [`join`].
 #[derive(Debug)]
 #[non_exhaustive]
+#[must_use = "the broker leaves the election when `leadership` is dropped"]
 pub struct Broker {
     /// The broker ID, which is stable across restarts.
     pub id: u64,

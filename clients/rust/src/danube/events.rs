@@ -19,7 +19,7 @@ use super::keys::{
 use super::listing::Listing;
 use super::outage::{is_outage, retry};
 use super::receipt::{has_legacy_broker, RECEIPTS_PREFIX};
-use super::store::Store;
+use super::store::{local_reader, Store};
 use crate::error::{Error, Reason, Result};
 use crate::record::{Event, Kind, Record};
 use crate::watch::Watch;
@@ -51,7 +51,7 @@ impl EventStream {
     }
 
     async fn try_open(store: &Store, prefix: &str, listing: Option<&Listing>) -> Result<EventStream> {
-        let client = store.client().skip_non_utf8_keys();
+        let client = local_reader(store.client());
         let mut assignments = BTreeMap::new();
         let watch = if let Some(listing) = listing {
             assignments.clone_from(&listing.assignments);
@@ -179,7 +179,7 @@ impl EventStream {
     /// exists.
     async fn has_topic_moved(&self, topic: &str, revision: u64) -> Result<bool> {
         let marker_key = format!("{UNASSIGNED_PREFIX}{topic}");
-        let marker_at_delete = self.store.client().get(&marker_key).at(revision).await;
+        let marker_at_delete = local_reader(self.store.client()).get(&marker_key).at(revision).await;
         // Danube reads the marker only when it handles the event.
         let is_unloading = is_unload_marker(self.store.mirror().get(&marker_key)?.as_deref());
         Ok(match marker_at_delete {

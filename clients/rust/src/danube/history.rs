@@ -23,7 +23,8 @@ use std::sync::Mutex;
 use tokio::sync::SetOnce;
 
 use super::receipt::{receipt_serial, Receipt};
-use crate::client::{Client, Consistency};
+use crate::client::Client;
+use crate::consistency::Consistency;
 use crate::error::{Error, Result};
 use crate::mirror::Mirror;
 use crate::mutex::lock_mutex;

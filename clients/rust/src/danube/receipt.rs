@@ -68,9 +68,8 @@ impl Receipt {
             if is_old && json_field(&other_receipt, "broker") == **broker_id {
                 let if_unchanged =
                     Transaction::when([Condition::mod_revision(&other_receipt.key, other_receipt.mod_revision)]);
-                client
-                    .transact(&if_unchanged.then([Step::delete(&other_receipt.key)]))
-                    .await?;
+                let delete = if_unchanged.then([Step::delete(&other_receipt.key)]);
+                let _ = client.transact(&delete).await?;
             }
         }
         Ok(())

@@ -49,6 +49,12 @@ pub struct Store {
     pub(super) opened_at: Instant,
 }
 
+/// Returns a client that reads from one node, like Danube's embedded store. It skips keys that are not valid UTF-8,
+/// because a key of another application must not keep the brokers from starting.
+pub(super) fn local_reader(client: &Client) -> Client {
+    client.skip_non_utf8_keys().with_session_reads()
+}
+
 impl Store {
     /// Opens the store and loads all metadata.
     ///
@@ -82,12 +88,10 @@ impl Store {
         let should_retry = |error: &Error| {
             is_outage(error) && !matches!(error, Error::Fatal(_) | Error::Rejected(Reason::ClusterIdMismatch, _))
         };
-        retry("load the metadata", should_retry, || client.revision()).await?;
+        let reader = local_reader(client);
+        retry("load the metadata", should_retry, || reader.revision()).await?;
         client.0.session.pin_cluster();
-
-        // A key of another application must not keep the brokers from starting.
-        let mirror_client = client.skip_non_utf8_keys();
-        let mirror = retry("load the metadata", should_retry, || mirror_client.mirror(ROOT_PREFIX)).await?;
+        let mirror = retry("load the metadata", should_retry, || reader.mirror(ROOT_PREFIX)).await?;
 
         let history = Arc::new(History::new(client.clone(), Box::new(on_stop)));
         let registration = Arc::new(Registration::new(mirror.clone()));

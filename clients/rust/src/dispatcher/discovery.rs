@@ -11,6 +11,7 @@ use tokio::time::{timeout_at, Instant};
 
 use super::{time_left, Dispatcher};
 use crate::call::CONNECT_TIMEOUT;
+use crate::consistency::Consistency;
 use crate::endpoints::{choose_cluster, EndpointStatus, Endpoints};
 use crate::error::{Error, Reason, Result};
 use crate::wire::empty_range_arguments;
@@ -23,7 +24,7 @@ impl Dispatcher {
     pub(super) async fn refresh_revision(&self, deadline: Instant) {
         let mut request = self.request("range", empty_range_arguments());
         request.timeout = time_left(deadline);
-        request.consistency = Some("linearizable");
+        request.consistency = Consistency::Linearizable;
         drop(self.run_attempts(&request, None, None).await);
         self.endpoints.record_refresh();
     }

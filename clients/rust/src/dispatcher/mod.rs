@@ -21,6 +21,7 @@ use tokio::time::{sleep, timeout_at, Instant};
 
 use crate::call::{Call, OperationTraits, Reply, Request, CONNECT_TIMEOUT};
 use crate::check_state::WatchChecks;
+use crate::consistency::Consistency;
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Reason, Result};
 use crate::io_thread::IoThread;
@@ -45,7 +46,6 @@ pub(crate) struct Dispatcher {
     pub endpoints: Arc<Endpoints>,
     pub watch_checks: WatchChecks,
     pub timeout: Duration,
-    pub consistency: &'static str,
     pub pool: ConnectionPool,
     admission: Admission,
     write_order: Arc<WriteOrder>,
@@ -61,7 +61,7 @@ impl fmt::Debug for Dispatcher {
 }
 
 impl Dispatcher {
-    pub fn new(endpoints: Endpoints, keyring: Keyring, timeout: Duration, consistency: &'static str) -> Dispatcher {
+    pub fn new(endpoints: Endpoints, keyring: Keyring, timeout: Duration) -> Dispatcher {
         let timeout = timeout.min(MAX_REQUEST_TIMEOUT);
         let io_thread = IoThread::default();
         let endpoints = Arc::new(endpoints);
@@ -73,7 +73,6 @@ impl Dispatcher {
             endpoints,
             watch_checks: WatchChecks::default(),
             timeout,
-            consistency,
             pool,
             admission: Admission::new(timeout),
             write_order,
@@ -81,13 +80,13 @@ impl Dispatcher {
         }
     }
 
-    /// Creates a request with this client's default settings.
+    /// Creates a request with this client's timeout. The application's reads replace the consistency level.
     pub fn request(&self, op: &'static str, arguments: Arguments) -> Request {
         Request {
             op,
             arguments,
             timeout: self.timeout,
-            consistency: Some(self.consistency),
+            consistency: Consistency::Session,
             cluster_id: 0,
             is_single_attempt: false,
         }

@@ -18,7 +18,7 @@ use crate::wire::zmtp::tests::{accept, listen, with_timeout, WAIT_LIMIT};
 fn dispatcher(names: &[&str], timeout: Duration) -> Arc<Dispatcher> {
     let endpoints = Endpoints::parse(&names.join(",")).unwrap();
     let keyring = Keyring::new(KeySource::Nothing).unwrap();
-    Arc::new(Dispatcher::new(endpoints, keyring, timeout, "session"))
+    Arc::new(Dispatcher::new(endpoints, keyring, timeout))
 }
 
 fn put(dispatcher: &Dispatcher) -> Request {
@@ -33,6 +33,33 @@ async fn start_node(timeout: Duration) -> (Arc<Dispatcher>, FakeNode) {
 async fn renew(dispatcher: &Dispatcher) {
     let renewal = dispatcher.request("lease_keep_alive", Vec::new());
     dispatcher.execute(renewal).await.unwrap();
+}
+
+#[tokio::test]
+async fn reads_are_linearizable_unless_the_client_chooses_a_level() {
+    for (level, expected) in [(None, "linearizable"), (Some(Consistency::Session), "session")] {
+        let mut node = FakeNode::start().await;
+        let builder = crate::Client::builder(&node.endpoint).key_file("");
+        let store = level
+            .into_iter()
+            .fold(builder, crate::Builder::consistency)
+            .build()
+            .unwrap();
+        tokio::spawn(async move {
+            let _ = tokio::join!(
+                store.get("/a"),
+                store.range("/a"),
+                store.count("/a"),
+                store.revision(),
+                store.watch("/a"),
+                store.mirror("/a"),
+            );
+        });
+        for _ in 0..6 {
+            let request = with_timeout(node.next()).await;
+            assert_eq!(request.consistency, expected, "{request:?}");
+        }
+    }
 }
 
 #[tokio::test]

@@ -258,8 +258,8 @@ async fn watch_lock_key(shared: Arc<SharedLease>, key: String, fencing_token: u6
 
 /// Waits until the key no longer represents the lock. Returns false if the watch closes first.
 async fn wait_for_key_loss(client: &Client, key: &str, fencing_token: u64, lease_id: u64) -> Result<bool> {
-    let client = client.skip_non_utf8_keys();
-    let listing = client.range(key).for_watch().keys_only().await?;
+    let client = client.skip_non_utf8_keys().with_session_reads();
+    let listing = client.range(key).keys_only().await?;
     // A recreated key fails the fence. A key with another lease can expire while this lease is still being renewed.
     let is_own_record =
         |record: &Record| record.key == key && record.create_revision == fencing_token && record.lease == lease_id;
@@ -287,11 +287,15 @@ async fn wait_for_key_loss(client: &Client, key: &str, fencing_token: u64, lease
 /// use danube_raft_client::{Step, Transaction};
 /// # async fn example(store: danube_raft_client::Client) -> danube_raft_client::Result<()> {
 /// let lock = store.lock("/locks/plan").await?;
-/// store.transact(&Transaction::when([lock.fence()]).then([Step::put("/plan", "rebalance")])).await?;
+/// let fenced = Transaction::when([lock.fence()]).then([Step::put("/plan", "rebalance")]);
+/// if !store.transact(&fenced).await?.held {
+///     println!("the lock was lost");
+/// }
 /// lock.release().await
 /// # }
 /// ```
 #[derive(Debug)]
+#[must_use = "the lock is released when it is dropped"]
 pub struct Lock {
     lease: Lease,
     name: String,

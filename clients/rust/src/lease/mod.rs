@@ -71,6 +71,7 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// lease.release().await
 /// # }
 /// ```
+#[must_use = "the lease is revoked when it is dropped"]
 pub struct Lease {
     shared: Arc<SharedLease>,
     /// Signals the background task when the lease is dropped.

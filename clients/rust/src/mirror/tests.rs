@@ -12,14 +12,12 @@ use crate::Consistency;
 
 /// Creates an empty mirror at revision 4. Also returns the ID of its watch.
 pub async fn mirror(node: &mut FakeNode, store: &Client) -> (Mirror, u64) {
+    let is_linearizable = store.1.consistency == Consistency::Linearizable;
     let store = store.clone();
     let load_task = tokio::spawn(async move { store.mirror("/a").await });
     let request = node.expect_request("range").await;
-    assert_eq!(
-        request.consistency.as_deref(),
-        Some("session"),
-        "a mirror never uses a stale read"
-    );
+    let expected = if is_linearizable { "linearizable" } else { "session" };
+    assert_eq!(request.consistency, expected, "a mirror never uses a stale read");
     let empty_listing = vec![Value::Array(Vec::new()), Value::Nil, 4.into(), 0.into()];
     node.respond(request.id, empty_listing).await;
     let watch = node.expect_request("watch").await.id;

@@ -23,6 +23,7 @@ use super::MAX_TRANSFER_TIMEOUT;
 use crate::attempt::milliseconds;
 use crate::check_state::{CheckState, FasterNode, Schedule};
 use crate::connection::{ExpectedResponses, Message, Notification};
+use crate::consistency::Consistency;
 use crate::dispatcher::Dispatcher;
 use crate::inbox::{Inbox, Sender};
 use crate::io_thread::receive_until;
@@ -102,7 +103,7 @@ pub(super) fn send_check(
     notifier: Sender<Notification>,
 ) -> u64 {
     let timeout_ms = milliseconds(CHECK_TIMEOUT + dispatcher.endpoints.slack());
-    let header = Header::new(dispatcher.session.request_id(), timeout_ms, Some("linearizable"));
+    let header = Header::new(dispatcher.session.request_id(), timeout_ms, Consistency::Linearizable);
     let mut arguments = empty_range_arguments();
     arguments[REVISION_ARGUMENT_INDEX] = nil_or(revision);
     let body = encode("range", &header, &arguments);
@@ -155,7 +156,7 @@ impl NodeCheck {
         let mut inbox = Inbox::new();
         let id = self.dispatcher.session.request_id();
         let requested_at = Instant::now();
-        let header = Header::new(id, milliseconds(MAX_HEARTBEAT_INTERVAL), None);
+        let header = Header::new(id, milliseconds(MAX_HEARTBEAT_INTERVAL), Consistency::Session);
         let body = encode("watch_heartbeat", &header, &[]);
         let message = Message::new(id, body, ExpectedResponses::Stream, inbox.sender());
         self.dispatcher.pool.connection(&self.endpoint).send(message);

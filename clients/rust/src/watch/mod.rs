@@ -26,6 +26,7 @@ use crate::call::{CONNECT_TIMEOUT, MAX_AUTH_FAILURES};
 use crate::check_state::{CheckState, FasterNode};
 use crate::client::Client;
 use crate::connection::{Connection, ExpectedResponses, Message, Notification};
+use crate::consistency::Consistency;
 use crate::dispatcher::Dispatcher;
 use crate::error::{Error, ErrorResponse, Reason, Result};
 use crate::inbox::{Inbox, Sender};
@@ -34,7 +35,7 @@ use crate::mutex::lock_mutex;
 use crate::pacing::{jitter, Pacing};
 use crate::record::{BinaryKeys, Event};
 use crate::wire::zmtp::Failure;
-use crate::wire::{empty_range_arguments, encode, unexpected_response, Arguments, Fields, Header, Response};
+use crate::wire::{encode, unexpected_response, Arguments, Fields, Header, Response};
 
 /// The flow-control window: how many bytes the node may send ahead of the consumer.
 const CREDIT_WINDOW_BYTES: u64 = 1 << 20;
@@ -205,9 +206,7 @@ async fn start_watch(client: Client, arguments: Arguments, from: Option<u64>, cl
         }
         // Pin the start revision. Otherwise a disconnect before the first event would lose events.
         None => {
-            let reply = dispatcher
-                .execute(dispatcher.request("range", empty_range_arguments()))
-                .await?;
+            let reply = dispatcher.execute(client.revision_request()).await?;
             (reply.revision + 1, reply.cluster_id)
         }
     };
@@ -221,12 +220,12 @@ async fn start_watch(client: Client, arguments: Arguments, from: Option<u64>, cl
 }
 
 fn create_watch(client: Client, arguments: Arguments, start_revision: u64, cluster_id: u64) -> (WatchTask, Watch) {
-    let Client(dispatcher, binary_keys) = client;
+    let Client(dispatcher, read_options) = client;
     let (batch_sender, receiver) = unbounded_channel();
     let shared = Arc::new(SharedWatchState::default());
     let task = WatchTask {
         arguments,
-        binary_keys,
+        binary_keys: read_options.binary_keys,
         position: WatchPosition {
             next_revision: start_revision,
             partial_revision_events: Vec::new(),
@@ -284,6 +283,7 @@ struct EventBatch {
 /// [`Reason::Compacted`] means that the next revision has been compacted. To recover, list the records again and start
 /// a new watch after the revision of that listing.
 #[derive(Debug)]
+#[must_use = "the watch is cancelled when it is dropped"]
 pub struct Watch {
     receiver: UnboundedReceiver<Result<EventBatch>>,
     shared: Arc<SharedWatchState>,
@@ -599,7 +599,9 @@ impl WatchTask {
         self.position.partial_revision_events.clear();
         self.arguments[1] = self.position.next_revision.into();
         self.arguments[2] = node_watch.credit_bytes.into();
-        let body = encode("watch", &Header::new(node_watch.id, 0, None), &self.arguments);
+        // The start revision is known, so the node has nothing to confirm with the leader.
+        let header = Header::new(node_watch.id, 0, Consistency::Session);
+        let body = encode("watch", &header, &self.arguments);
         let message = Message::new(node_watch.id, body, ExpectedResponses::Stream, inbox.sender());
         let send_token = message.send_token.clone();
         if !node_watch.connection.send(message) || !node_watch.request_progress(ExpectedResponses::Stream) {
@@ -888,7 +890,8 @@ impl NodeWatch {
     }
 
     fn send_control(&self, op: &str, arguments: &[Value], expected_responses: ExpectedResponses) -> bool {
-        let body = encode(op, &Header::new(self.control_request_id, 0, None), arguments);
+        let header = Header::new(self.control_request_id, 0, Consistency::Session);
+        let body = encode(op, &header, arguments);
         let message = Message::new(self.control_request_id, body, expected_responses, self.notifier.clone());
         self.connection.send(message)
     }

@@ -15,7 +15,7 @@ pub const CLUSTER_ID: u64 = 9;
 pub struct ReceivedRequest {
     pub op: String,
     pub id: u64,
-    pub consistency: Option<String>,
+    pub consistency: String,
     pub arguments: Vec<Value>,
 }
 
@@ -74,7 +74,7 @@ impl FakeNode {
                 self.received.push_back(ReceivedRequest {
                     op: fields[1].as_str().unwrap().to_owned(),
                     id: fields[2].as_u64().unwrap(),
-                    consistency: fields[4].as_str().map(str::to_owned),
+                    consistency: fields[4].as_str().expect("every request names its level").to_owned(),
                     arguments,
                 });
             }
@@ -475,7 +475,7 @@ impl FakeNode {
 async fn start_watches(dispatcher: &Arc<Dispatcher>, node: &mut FakeNode, count: usize) -> Vec<Watch> {
     let mut watches = Vec::new();
     for _ in 0..count {
-        let client = Client(dispatcher.clone(), BinaryKeys::Fail);
+        let client = Client(dispatcher.clone(), node.client().1);
         let arguments = client.watch("/a").arguments();
         let mut watch = start_watch(client, arguments, Some(5), 0).await.unwrap();
         let id = node.expect_request("watch").await.id;
@@ -493,7 +493,7 @@ async fn await_check(node: &mut FakeNode, dispatcher: &Dispatcher, delay_ms: u64
     assert!(!node.drain(dispatcher).await.contains(&"range".to_owned()));
     advance(Duration::from_millis(2)).await;
     let check = node.expect_request("range").await;
-    assert_eq!(check.consistency.as_deref(), Some("linearizable"));
+    assert_eq!(check.consistency, "linearizable");
     check
 }
 

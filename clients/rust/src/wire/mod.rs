@@ -7,6 +7,7 @@ use rmpv::decode::read_value_with_max_depth;
 use rmpv::encode::write_value;
 use rmpv::Value;
 
+use crate::consistency::Consistency;
 use crate::error::{Error, ErrorResponse, Result};
 
 const PROTOCOL_VERSION: u64 = 1;
@@ -35,7 +36,7 @@ pub(crate) type Arguments = Vec<Value>;
 pub(crate) struct Header {
     pub id: u64,
     pub timeout_ms: u64,
-    pub consistency: Option<&'static str>,
+    pub consistency: Consistency,
     /// The cluster ID and the highest revision seen.
     pub min_revision: Option<(u64, u64)>,
     /// The client ID, serial and low water that deduplicate a write.
@@ -44,7 +45,7 @@ pub(crate) struct Header {
 
 impl Header {
     /// Creates the header of a request outside the session. A timeout of 0 is omitted.
-    pub fn new(id: u64, timeout_ms: u64, consistency: Option<&'static str>) -> Header {
+    pub fn new(id: u64, timeout_ms: u64, consistency: Consistency) -> Header {
         Header {
             id,
             timeout_ms,
@@ -65,7 +66,7 @@ pub(crate) fn encode(op: &str, header: &Header, arguments: &[Value]) -> Vec<u8> 
         op.into(),
         header.id.into(),
         nil_or((header.timeout_ms > 0).then_some(header.timeout_ms)),
-        nil_or(header.consistency),
+        header.consistency.name().into(),
         nil_or(min_revision),
         nil_or(header.session.map(|(client_id, _, _)| client_id)),
         nil_or(header.session.map(|(_, serial, _)| serial)),
@@ -245,10 +246,11 @@ mod tests {
 
     #[test]
     fn encoding_matches_the_protocol_documentation() {
-        let mut header = Header::new(1, 5_000, None);
+        let mut header = Header::new(1, 5_000, Consistency::Session);
         header.session = Some((77, 1, 1));
         let request = encode("put", &header, &["/a".into(), Value::Binary(b"v".to_vec())]);
-        assert_eq!(request, from_hex("9b01a370757401cd1388c0c04d0101a22f61c40176"));
+        let expected = from_hex("9b01a370757401cd1388a773657373696f6ec04d0101a22f61c40176");
+        assert_eq!(request, expected);
         let frame = from_hex(
             "98010200cf001f6966da0ed808cf00075200bb436133020297a22f61c4017602020100cf000001a2a3c1d932\
              99010603cf001f6966da0ed808cf00075200bb4361330204b56b6579206d757374206e6f7420626520656d707479c0",

@@ -59,7 +59,7 @@ impl Destination {
                 let (conditions, steps): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
                 let outcome = self.client.transact(&Transaction::when(conditions).then(steps)).await;
                 // If a condition fails, the next round finds out whether the other write was part of the copy.
-                outcome.context("failed to write to danube-raft")?;
+                let _ = outcome.context("failed to write to danube-raft")?;
             }
         }
         bail!("danube-raft still differs from the copy after {MAX_IMPORT_ROUNDS} rounds of writes")
@@ -70,7 +70,7 @@ impl Destination {
         let impossible_conditions = [Condition::exists("/cluster/key"), Condition::absent("/cluster/key")];
         let transaction = Transaction::when(impossible_conditions).then(steps);
         let outcome = self.client.transact(&transaction).await;
-        outcome.context("danube-raft does not accept the metadata")?;
+        let _ = outcome.context("danube-raft does not accept the metadata")?;
         Ok(())
     }
 
