@@ -30,7 +30,7 @@ async fn main() -> Result<()> {
             println!("{tasks} tasks: {rate:.0} {unit}");
         }
     }
-    store.delete_prefix(PREFIX).await?;
+    store.delete_prefix_in_steps(PREFIX).await?;
 
     let numbers: Vec<usize> = (0..KEYS).collect();
     for batch in numbers.chunks(128) {
@@ -53,7 +53,7 @@ async fn main() -> Result<()> {
         reads += KEYS / 10;
     }
     println!("mirror reads on one thread: {:.0}/s", per_second(reads, started_at));
-    store.delete_prefix(PREFIX).await?;
+    store.delete_prefix_in_steps(PREFIX).await?;
     Ok(())
 }
 

@@ -15,8 +15,8 @@ use crate::dispatcher::Dispatcher;
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Reason, Result};
 use crate::key::{KeySource, Keyring, Secret};
-use crate::record::{BinaryKeys, LeaseInfo, Listing, PutResult, Record, SwapResult};
-use crate::transaction::{Condition, Outcome, Output, Step, Transaction};
+use crate::record::{BinaryKeys, LeaseInfo, Listing, PutResult, Record};
+use crate::transaction::{LeaseChoice, Outcome, Output, Step, Transaction};
 use crate::wire::{empty_range_arguments, nil_or, unexpected_response, Arguments};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -110,7 +110,7 @@ impl fmt::Debug for Client {
 }
 
 /// The future that a request builder turns into when it is awaited.
-type RequestFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
+pub(crate) type RequestFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
 impl Client {
     /// Creates a client with the default settings.
@@ -249,14 +249,15 @@ impl Client {
     ///
     /// # Errors
     /// The request returns [`Error::Rejected`] if the write was not applied, and [`Error::Uncertain`] if its outcome is
-    /// unknown.
+    /// unknown. A key that has a lease or a TTL rejects a put without [`Put::lease`], [`Put::ttl`] or
+    /// [`Put::keep_lease`].
     pub fn put<'a>(&'a self, key: &'a str, value: impl Into<Vec<u8>>) -> Put<'a> {
         Put {
             client: self,
             key,
             value: value.into(),
             with_previous: false,
-            lease: 0,
+            lease: LeaseChoice::default(),
             ttl: None,
         }
     }
@@ -269,70 +270,32 @@ impl Client {
         Ok(self.request_u64("delete", vec![key.into()]).await? > 0)
     }
 
-    /// Deletes all keys that start with `prefix`, and returns their number.
-    ///
-    /// Up to 100,000 keys are deleted atomically, in one revision. Deleting millions of keys can take a minute; the
-    /// timeout restarts whenever the node reports progress.
+    /// Deletes all keys that start with `prefix` in one revision, and returns their number.
     ///
     /// # Errors
-    /// Returns [`Error::Rejected`] if the delete was not applied, and [`Error::Uncertain`] if its outcome is unknown.
+    /// Returns [`Reason::TooManyOperations`] if there are more keys than the nodes' `delete_max_keys`: see
+    /// [`Client::delete_prefix_in_steps`]. Returns another [`Error::Rejected`] if the delete was not applied, and
+    /// [`Error::Uncertain`] if its outcome is unknown.
     pub async fn delete_prefix(&self, prefix: &str) -> Result<u64> {
         self.request_u64("delete_prefix", vec![prefix.into()]).await
     }
 
-    /// Writes `new` to a key if the key's current state matches `expected`.
+    /// Like [`Client::delete_prefix`], but takes several revisions if there are too many keys for one. Readers then see
+    /// a part of the keys.
     ///
-    /// A successful swap detaches the key from its lease. See [`Client::compare_and_swap_with_lease`].
-    ///
-    /// # Errors
-    /// Returns [`Error::Rejected`] if the request was not applied, and [`Error::Uncertain`] if its outcome is unknown.
-    /// A mismatch is not an error: it returns [`SwapResult::No`].
-    pub async fn compare_and_swap(&self, key: &str, expected: Expected, new: impl Into<Vec<u8>>) -> Result<SwapResult> {
-        let expected = match expected {
-            Expected::Absent => Value::Nil,
-            Expected::Revision(revision) => revision.into(),
-            Expected::Value(value) => value.into(),
-        };
-
-        let arguments = vec![key.into(), expected, new.into().into()];
-        let mut result = self.send_request("compare_and_swap", arguments).await?.result;
-        let is_swapped = result.read_bool()?;
-        let put_result = PutResult::read(&mut result)?;
-        Ok(if is_swapped {
-            SwapResult::Yes(put_result)
-        } else {
-            SwapResult::No(put_result.previous)
-        })
-    }
-
-    /// Like [`Client::compare_and_swap`], but a successful swap attaches the key to `lease`.
+    /// Deleting millions of keys can take a minute; the timeout restarts whenever the node reports progress.
     ///
     /// # Errors
-    /// Returns the errors of [`Client::transact`]. A mismatch is not an error: it returns [`SwapResult::No`].
-    pub async fn compare_and_swap_with_lease(
-        &self,
-        key: &str,
-        expected: Expected,
-        new: impl Into<Vec<u8>>,
-        lease: u64,
-    ) -> Result<SwapResult> {
-        let condition = match expected {
-            Expected::Absent => Condition::absent(key),
-            Expected::Revision(0) => {
-                let message = "the expected revision must be at least 1: use Expected::Absent for a missing key";
-                return Err(Error::Rejected(Reason::InvalidArgument, message.to_owned()));
+    /// Returns [`Error::Rejected`] if the delete was not applied, and [`Error::Uncertain`] if its outcome is unknown.
+    pub async fn delete_prefix_in_steps(&self, prefix: &str) -> Result<u64> {
+        // A node of release 0.11.0 rejects the second argument, and takes steps without it.
+        match self.delete_prefix(prefix).await {
+            Err(Error::Rejected(Reason::TooManyOperations, _)) => {
+                let in_steps = true;
+                self.request_u64("delete_prefix", vec![prefix.into(), in_steps.into()])
+                    .await
             }
-            Expected::Revision(revision) => Condition::mod_revision(key, revision),
-            Expected::Value(value) => Condition::value(key, value),
-        };
-
-        let swap = Transaction::when([condition])
-            .then([Step::put_with_lease(key, new, lease)])
-            .otherwise([Step::get(key)]);
-        match self.transact(&swap).await?.outputs.pop() {
-            Some(Output::Written(result)) => Ok(SwapResult::Yes(result)),
-            Some(Output::Read(current)) => Ok(SwapResult::No(current)),
-            _ => Err(unexpected_response()),
+            result => result,
         }
     }
 
@@ -359,7 +322,7 @@ impl Client {
     /// Returns [`Error::Rejected`] if neither branch was applied, and [`Error::Uncertain`] if the result is unknown.
     /// A failed condition is not an error: check [`Outcome::held`].
     pub async fn transact(&self, transaction: &Transaction) -> Result<Outcome> {
-        let reply = self.send_request("txn", transaction.arguments()).await?;
+        let reply = self.send_request("txn", transaction.arguments()?).await?;
         transaction.read_outcome(reply.result, reply.revision, self.1.binary_keys)
     }
 
@@ -437,17 +400,6 @@ pub(crate) fn milliseconds(duration: Duration) -> Result<u64> {
     }
 }
 
-/// The state that [`Client::compare_and_swap`] requires a key to be in.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Expected {
-    /// The key does not exist.
-    Absent,
-    /// The key was last modified at this revision.
-    Revision(u64),
-    /// The key has exactly this value.
-    Value(Vec<u8>),
-}
-
 /// A put request, created by [`Client::put`] and sent when awaited.
 ///
 /// Call `into_future()` to pass it to a function that requires a `Future`, such as `join_all`.
@@ -458,16 +410,20 @@ pub struct Put<'a> {
     key: &'a str,
     value: Vec<u8>,
     with_previous: bool,
-    lease: u64,
+    lease: LeaseChoice,
     ttl: Option<Duration>,
 }
 
 impl<'a> Put<'a> {
     /// Attaches the key to a lease, so that it is deleted when the lease expires or is revoked.
-    ///
-    /// Specify the lease on every put of the key, because a put without a lease makes the key permanent.
     pub fn lease(mut self, lease: u64) -> Put<'a> {
-        self.lease = lease;
+        self.lease.id = lease;
+        self
+    }
+
+    /// With `true`, the key must exist, and keeps its lease or TTL. With `false`, the key becomes permanent.
+    pub fn keep_lease(mut self, keep_lease: bool) -> Put<'a> {
+        self.lease.keep = Some(keep_lease);
         self
     }
 
@@ -492,18 +448,31 @@ impl<'a> IntoFuture for Put<'a> {
 
     fn into_future(self) -> RequestFuture<'a, PutResult> {
         Box::pin(async move {
-            let key = self.key.into();
-            let value = self.value.into();
-            let with_previous = self.with_previous.into();
-            let (op, arguments) = match (self.ttl, self.lease) {
-                (None, lease) => ("put", vec![key, value, with_previous, lease.into()]),
-                (Some(ttl), 0) => (
-                    "put_with_ttl",
-                    vec![key, value, milliseconds(ttl)?.into(), with_previous],
-                ),
-                _ => return Err(Error::invalid("a put cannot have both a lease and a TTL")),
+            let mut arguments = vec![self.key.into(), self.value.into()];
+            let op = match self.ttl {
+                Some(_) if self.lease.id != 0 || self.lease.keep == Some(true) => {
+                    return Err(Error::invalid("a put cannot have both a lease and a TTL"));
+                }
+                Some(ttl) => {
+                    arguments.extend([milliseconds(ttl)?.into(), self.with_previous.into()]);
+                    "put_with_ttl"
+                }
+                None => {
+                    arguments.push(self.with_previous.into());
+                    self.lease.append_to(&mut arguments)?;
+                    "put"
+                }
             };
-            PutResult::read(&mut self.client.send_request(op, arguments).await?.result)
+            if self.lease.keep != Some(true) {
+                return PutResult::read(&mut self.client.send_request(op, arguments).await?.result);
+            }
+
+            // Only a step can keep the lease.
+            let transaction = Transaction::default().then([Step::new(op, arguments)]);
+            match self.client.transact(&transaction).await?.outputs.pop() {
+                Some(Output::Written(result)) => Ok(result),
+                _ => Err(unexpected_response()),
+            }
         })
     }
 }

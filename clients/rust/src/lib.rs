@@ -55,6 +55,7 @@ mod retry_budget;
 mod session;
 mod silence;
 mod state;
+mod swap;
 mod tcp_state;
 mod transaction;
 mod watch;
@@ -62,7 +63,7 @@ mod window;
 mod wire;
 mod write_order;
 
-pub use client::{Builder, Client, Expected, Get, Pages, Put, Range};
+pub use client::{Builder, Client, Get, Pages, Put, Range};
 pub use consistency::Consistency;
 pub use error::{Error, Reason, Result};
 pub use lease::{Lease, Lock, LockRequest};
@@ -70,6 +71,7 @@ pub use members::{Member, Status};
 pub use mirror::{Mirror, MirrorRequest};
 pub use record::{Event, Kind, LeaseInfo, Listing, PutResult, Record, SwapResult};
 pub use state::State;
+pub use swap::{Expected, Swap};
 pub use transaction::{Condition, Outcome, Output, Step, Transaction};
 pub use watch::{Watch, WatchRequest};
 
@@ -132,6 +134,7 @@ mod tests {
         let _ = |store: &Client, mut mirror: Mirror, lease: Lease, lock: Lock, mut watch: Watch| {
             assert_send_future(store.get("/a"));
             assert_send_future(store.put("/a", ""));
+            assert_send_future(store.compare_and_swap("/a", Expected::Absent, ""));
             assert_send_future(store.range("/a"));
             assert_send_future(store.range("/a").pages().next());
             assert_send_future(store.transact(&Transaction::default()));

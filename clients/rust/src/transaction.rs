@@ -70,19 +70,52 @@ impl Condition {
     }
 }
 
+/// What a put says about its key's lease. If it says nothing, the nodes reject it for a key that has a lease or a TTL.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct LeaseChoice {
+    /// The lease to attach the key to, or 0.
+    pub id: u64,
+    pub keep: Option<bool>,
+}
+
+impl LeaseChoice {
+    /// Appends the arguments that follow a put's `prev`.
+    pub fn append_to(self, arguments: &mut Arguments) -> Result<()> {
+        let keep_value = false;
+        match (self.id, self.keep) {
+            (0, None) => {}
+            (0, Some(true)) => arguments.extend([0.into(), keep_value.into(), true.into()]),
+            (_, Some(true)) => {
+                return Err(Error::invalid(
+                    "a put cannot both name a lease and keep the key's lease",
+                ))
+            }
+            (id, _) => arguments.push(id.into()),
+        }
+        Ok(())
+    }
+}
+
 /// One operation in a [`Transaction`]. Each step sees the effects of the steps before it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Step {
     name: &'static str,
     arguments: Arguments,
+    lease: LeaseChoice,
 }
 
 impl Step {
-    fn new(name: &'static str, arguments: Arguments) -> Step {
-        Step { name, arguments }
+    pub(crate) fn new(name: &'static str, arguments: Arguments) -> Step {
+        Step {
+            name,
+            arguments,
+            lease: LeaseChoice::default(),
+        }
     }
 
     /// Writes a value to a key. Produces [`Output::Written`].
+    ///
+    /// A key that has a lease or a TTL needs [`Step::keep_lease`], or the transaction is rejected.
     #[must_use]
     pub fn put(key: &str, value: impl Into<Vec<u8>>) -> Step {
         Step::put_with_lease(key, value, 0)
@@ -91,7 +124,17 @@ impl Step {
     /// Writes a value to a key and attaches the key to a lease. Produces [`Output::Written`].
     #[must_use]
     pub fn put_with_lease(key: &str, value: impl Into<Vec<u8>>, lease: u64) -> Step {
-        Step::new("put", vec![key.into(), value.into().into(), false.into(), lease.into()])
+        let with_previous = false;
+        let mut step = Step::new("put", vec![key.into(), value.into().into(), with_previous.into()]);
+        step.lease.id = lease;
+        step
+    }
+
+    /// Makes a put keep its key's lease or TTL, or make the key permanent. See [`crate::Put::keep_lease`].
+    #[must_use]
+    pub fn keep_lease(mut self, keep_lease: bool) -> Step {
+        self.lease.keep = Some(keep_lease);
+        self
     }
 
     /// Writes a new version of an existing key, with the same value and the same lease or TTL.
@@ -100,7 +143,7 @@ impl Step {
         let keep_value = true;
         let keep_lease = true;
         let mut step = Step::put(key, "");
-        step.arguments.extend([keep_value.into(), keep_lease.into()]);
+        step.arguments.extend([0.into(), keep_value.into(), keep_lease.into()]);
         step
     }
 
@@ -134,8 +177,16 @@ impl Step {
         Step::new("range", vec![prefix.into(), nil_or(limit)])
     }
 
-    fn encode(&self) -> Value {
-        Value::Array([&[self.name.into()], &*self.arguments].concat())
+    fn encode(&self) -> Result<Value> {
+        if self.lease.keep.is_some() && self.name != "put" {
+            return Err(Error::invalid(format!(
+                "keep_lease applies to a put, not to a {} step",
+                self.name
+            )));
+        }
+        let mut fields = [&[self.name.into()], &*self.arguments].concat();
+        self.lease.append_to(&mut fields)?;
+        Ok(Value::Array(fields))
     }
 
     fn read_output(&self, mut fields: Fields, binary_keys: BinaryKeys) -> Result<Output> {
@@ -212,14 +263,14 @@ impl Transaction {
         self
     }
 
-    pub(crate) fn arguments(&self) -> Arguments {
-        let encode_branch = |steps: &[Step]| Value::Array(steps.iter().map(Step::encode).collect());
+    pub(crate) fn arguments(&self) -> Result<Arguments> {
+        let encode_branch = |steps: &[Step]| steps.iter().map(Step::encode).collect::<Result<_>>().map(Value::Array);
         let conditions = self.conditions.iter().map(|condition| condition.0.clone()).collect();
-        vec![
+        Ok(vec![
             Value::Array(conditions),
-            encode_branch(&self.steps),
-            encode_branch(&self.else_steps),
-        ]
+            encode_branch(&self.steps)?,
+            encode_branch(&self.else_steps)?,
+        ])
     }
 
     pub(crate) fn read_outcome(&self, mut result: Fields, revision: u64, binary_keys: BinaryKeys) -> Result<Outcome> {

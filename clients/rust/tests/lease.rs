@@ -3,7 +3,7 @@
 use std::future::pending;
 use std::time::{Duration, Instant};
 
-use danube_raft_client::{Client, Reason, State, Step, Transaction};
+use danube_raft_client::{Client, Expected, Put, Reason, Result, State, Step, Swap, SwapResult, Transaction};
 use tokio::time::{sleep, timeout};
 
 use crate::support::{eventually, Cluster};
@@ -65,6 +65,81 @@ async fn lease_is_renewed_until_dropped_released_or_lost() {
         .unwrap()
         .unwrap_err();
     assert!(started_at.elapsed() < TTL, "the loss was detected after the TTL");
+}
+
+/// Overwrites an existing key with a put, a swap or a step.
+async fn overwrite(store: &Client, form: &str, key: &str, keep_lease: Option<bool>) -> Result<()> {
+    let keep_lease = keep_lease.into_iter();
+    match form {
+        "put" => {
+            let put = keep_lease.fold(store.put(key, "new").with_previous(), Put::keep_lease);
+            assert_eq!(put.await?.previous.unwrap().value, b"old");
+        }
+        "swap" => {
+            let swap = store.compare_and_swap(key, Expected::Value(b"old".to_vec()), "new");
+            assert!(matches!(
+                keep_lease.fold(swap, Swap::keep_lease).await?,
+                SwapResult::Yes(_)
+            ));
+        }
+        _ => {
+            let step = keep_lease.fold(Step::put(key, "new"), Step::keep_lease);
+            assert!(store.transact(&Transaction::default().then([step])).await?.held);
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn write_of_a_leased_key_must_say_what_becomes_of_the_lease() {
+    let cluster = Cluster::start(1);
+    let store = cluster.client();
+    let lease = store.lease(LONG_TTL).await.unwrap();
+    // A new cluster serves requests before it has raised its feature level.
+    let put_twice = async || {
+        store.put("/k", "").lease(lease.id()).await.unwrap();
+        store.put("/k", "").await
+    };
+    eventually(put_twice, Result::is_err).await.unwrap_err();
+
+    for form in ["put", "swap", "step"] {
+        for keep_lease in [None, Some(true), Some(false)] {
+            store.put("/leased", "old").lease(lease.id()).await.unwrap();
+            store.put("/ttl", "old").ttl(LONG_TTL).await.unwrap();
+            for key in ["/leased", "/ttl"] {
+                let old = store.get(key).await.unwrap().unwrap();
+                let result = overwrite(&store, form, key, keep_lease).await;
+                let new = store.get(key).await.unwrap().unwrap();
+                if let Some(keep_lease) = keep_lease {
+                    let expected_lease = if keep_lease { old.lease } else { 0 };
+                    assert_eq!((result, &*new.value, new.lease), (Ok(()), &b"new"[..], expected_lease));
+                } else {
+                    let error = result.unwrap_err();
+                    assert!(
+                        error.message().contains(key) && error.message().contains("keep_lease"),
+                        "{error}"
+                    );
+                    assert_eq!((error.reason(), new), (Some(Reason::InvalidArgument), old));
+                }
+            }
+        }
+    }
+
+    let kept_delete = Transaction::default().then([Step::delete("/k").keep_lease(true)]);
+    for error in [
+        store.put("/absent", "").keep_lease(true).await.unwrap_err(),
+        store
+            .put("/k", "")
+            .keep_lease(true)
+            .lease(lease.id())
+            .await
+            .unwrap_err(),
+        store.put("/k", "").keep_lease(true).ttl(LONG_TTL).await.unwrap_err(),
+        store.put("/k", "").lease(0).await.unwrap_err(),
+        store.transact(&kept_delete).await.unwrap_err(),
+    ] {
+        assert_eq!(error.reason(), Some(Reason::InvalidArgument), "{error}");
+    }
 }
 
 #[tokio::test]
@@ -142,8 +217,7 @@ async fn lock_passes_to_waiters_in_fifo_order() {
     let second = timeout(WAIT_LIMIT, waiters.remove(0)).await.unwrap().unwrap().unwrap();
     assert!(second.token() > token && !waiters[0].is_finished());
     assert_eq!(store.holder("/locks/a").await.unwrap().unwrap().value, b"2");
-    // A put without the lease detaches the key from it.
-    store.put(&second.key(), "mine").await.unwrap();
+    store.put(&second.key(), "mine").keep_lease(false).await.unwrap();
     let loss_error = timeout(WAIT_LIMIT, second.lost()).await.unwrap();
     assert!(
         loss_error.message().contains("lock key was deleted or modified"),

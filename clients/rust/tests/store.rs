@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use danube_raft_client::{Condition, Expected, Output, Reason, Step, SwapResult, Transaction};
 
-use crate::support::Cluster;
+use crate::support::{eventually, Cluster};
 
 #[tokio::test]
 async fn put_get_and_delete_round_trip() {
@@ -55,6 +55,24 @@ async fn paginated_range_is_complete_at_one_revision() {
     }
     assert_eq!((read_count, pages.revision()), (6_000, listing.revision));
     assert_eq!(store.delete_prefix("/many/").await.unwrap(), 7_000);
+}
+
+#[tokio::test]
+async fn large_prefix_is_deleted_only_in_steps() {
+    let cluster = Cluster::start_with(1, &["--delete-max-keys=100"]);
+    let store = cluster.client();
+    let fill_and_delete = async || {
+        let puts = (0..101).map(|number| Step::put(&format!("/many/{number}"), ""));
+        assert!(store.transact(&Transaction::default().then(puts)).await.unwrap().held);
+        store.delete_prefix("/many/").await
+    };
+    // A new cluster serves requests before it has raised its feature level.
+    let error = eventually(fill_and_delete, Result::is_err).await.unwrap_err();
+    assert_eq!(error.reason(), Some(Reason::TooManyOperations));
+    assert!(error.message().contains("delete_prefix_in_steps"), "{error}");
+    assert_eq!(store.count("/many/").await, Ok(101));
+    assert_eq!(store.delete_prefix_in_steps("/many/").await, Ok(101));
+    assert_eq!(store.delete_prefix_in_steps("/many/").await, Ok(0));
 }
 
 #[tokio::test]

@@ -27,7 +27,7 @@ use super::keys::{
     parse_assignment, registered_broker, BROKERS_PREFIX, LOAD_REPORTS_PREFIX, REGISTRATION_PREFIX, UNASSIGNED_PREFIX,
 };
 use super::registration::Registration;
-use super::writer::ConditionalWrite;
+use super::writer::{put_step, ConditionalWrite};
 use crate::mirror::Mirror;
 use crate::mutex::lock_mutex;
 use crate::record::{Event, Kind, Record};
@@ -146,7 +146,7 @@ impl Assignments {
             conditions.push(Condition::exists(existing_key));
         }
 
-        let mut steps = vec![Step::put(target_key, value), Step::delete(&marker_key)];
+        let mut steps = vec![put_step(target_key, value), Step::delete(&marker_key)];
         if let Some(source_key) = source_key.filter(|key| key != target_key) {
             steps.push(Step::delete(&source_key));
         }
@@ -169,7 +169,7 @@ impl Assignments {
             conditions: vec![Condition::exists(key)],
             steps: vec![
                 Step::delete(key),
-                Step::put(&format!("{UNASSIGNED_PREFIX}{topic}"), "null"),
+                put_step(&format!("{UNASSIGNED_PREFIX}{topic}"), "null"),
             ],
         })
     }

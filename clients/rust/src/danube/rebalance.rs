@@ -12,10 +12,10 @@
 use serde_json::Value;
 
 use super::keys::{read_json, BROKERS_PREFIX, UNASSIGNED_PREFIX};
-use super::writer::ConditionalWrite;
+use super::writer::{put_step, ConditionalWrite};
 use crate::error::Result;
 use crate::mirror::Mirror;
-use crate::transaction::{Condition, Step};
+use crate::transaction::Condition;
 
 /// Returns the transaction that replaces a put, if the put starts to rebalance a reliable topic.
 ///
@@ -34,7 +34,7 @@ pub(super) fn plan_rebalance(mirror: &Mirror, key: &str, value: &Value) -> Resul
     let assignment = format!("{BROKERS_PREFIX}{}{topic}", marker["from_broker"]);
     Ok(Some(ConditionalWrite {
         conditions: vec![Condition::exists(&assignment)],
-        steps: vec![Step::put(key, marker.to_string())],
+        steps: vec![put_step(key, marker.to_string())],
     }))
 }
 

@@ -72,6 +72,11 @@ pub(super) struct ConditionalWrite {
     pub steps: Vec<Step>,
 }
 
+/// Returns the step for a put of Danube, which ends the key's TTL as in the embedded store.
+pub(super) fn put_step(key: &str, value: impl Into<Vec<u8>>) -> Step {
+    Step::put(key, value).keep_lease(false)
+}
+
 /// The result of a write that reached the store.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WriteCompletion {
@@ -117,7 +122,7 @@ impl KeyWrite {
 
     fn step(&self) -> Step {
         match &self.value {
-            Some(value) => Step::put(&self.key, value.clone()),
+            Some(value) => put_step(&self.key, value.clone()),
             None => Step::delete(&self.key),
         }
     }

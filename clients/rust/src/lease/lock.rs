@@ -305,8 +305,8 @@ pub struct Lock {
 impl Lock {
     /// Returns the key that represents this holder. Deleting the key forcibly releases the lock.
     ///
-    /// The holder may write a new value to the key with [`crate::Step::put_with_lease`] and the key's current lease. A
-    /// write with any other lease, or without a lease, makes the holder lose the lock.
+    /// The holder may write a new value to the key with [`crate::Put::keep_lease`]. It loses the lock if the key gets
+    /// another lease or becomes permanent.
     #[must_use]
     pub fn key(&self) -> String {
         format!("{}/{}", self.name, self.lease.id())
