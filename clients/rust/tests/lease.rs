@@ -3,7 +3,7 @@
 use std::future::pending;
 use std::time::{Duration, Instant};
 
-use danube_raft_client::{Client, Expected, Put, Reason, Result, State, Step, Swap, SwapResult, Transaction};
+use danube_raft_client::{Client, Error, Expected, Put, Reason, Result, State, Step, Swap, SwapResult, Transaction};
 use tokio::time::{sleep, timeout};
 
 use crate::support::{eventually, Cluster};
@@ -165,20 +165,34 @@ async fn lock_timeout_names_the_key_that_blocks_it() {
     let cluster = Cluster::start(1);
     let store = cluster.client();
     let lock = store.lock("/locks/a").await.unwrap();
+    let explanation = format!("it is held by the key {}", lock.key());
+    let time_out = async || store.lock("/locks/a").wait(Duration::ZERO).await.unwrap_err();
+    // On a busy machine, the lookup of the key may time out.
+    let error = eventually(time_out, |error| error.message().ends_with(&explanation)).await;
+    assert_eq!(error.reason(), Some(Reason::Timeout));
+}
+
+#[tokio::test]
+async fn ordinary_key_in_the_queue_fails_a_lock_and_its_holder() {
+    let cluster = Cluster::start(1);
+    let store = cluster.client();
+    let assert_names_the_key = |error: Error| {
+        assert_eq!(error.reason(), Some(Reason::InvalidArgument));
+        assert!(error.message().contains("/orders/1001 is an ordinary key"), "{error}");
+    };
     let _nested_lock = store.lock("/orders/0/nested").await.unwrap();
+    store.put("/orders/count", "1").await.unwrap();
+    let holder = store.lock("/orders").await.unwrap();
     store.put("/orders/1001", "1").await.unwrap();
-    for (name, explanation) in [
-        ("/locks/a", format!("it is held by the key {}", lock.key())),
-        (
-            "/orders",
-            "it is blocked by the key /orders/1001, which is an ordinary record: use another name for the lock".into(),
-        ),
-    ] {
-        let time_out = async || store.lock(name).wait(Duration::ZERO).await.unwrap_err();
-        // On a busy machine, the lookup of the key may time out.
-        let error = eventually(time_out, |error| error.message().ends_with(&explanation)).await;
-        assert_eq!(error.reason(), Some(Reason::Timeout));
-    }
+    assert_eq!(store.holder("/orders").await.unwrap().unwrap().key, holder.key());
+    assert_names_the_key(timeout(WAIT_LIMIT, store.lock("/orders")).await.unwrap().unwrap_err());
+
+    holder.release().await.unwrap();
+    assert_names_the_key(store.holder("/orders").await.unwrap_err());
+    assert_names_the_key(store.lock("/orders").wait(Duration::ZERO).await.unwrap_err());
+    // The failed waiters leave the queue.
+    store.delete("/orders/1001").await.unwrap();
+    drop(store.lock("/orders").wait(WAIT_LIMIT).await.unwrap());
 }
 
 #[tokio::test]
@@ -217,18 +231,19 @@ async fn lock_passes_to_waiters_in_fifo_order() {
     let second = timeout(WAIT_LIMIT, waiters.remove(0)).await.unwrap().unwrap().unwrap();
     assert!(second.token() > token && !waiters[0].is_finished());
     assert_eq!(store.holder("/locks/a").await.unwrap().unwrap().value, b"2");
-    store.put(&second.key(), "mine").keep_lease(false).await.unwrap();
-    let loss_error = timeout(WAIT_LIMIT, second.lost()).await.unwrap();
-    assert!(
-        loss_error.message().contains("lock key was deleted or modified"),
-        "{loss_error}"
-    );
     store.delete(&second.key()).await.unwrap();
     let third = timeout(WAIT_LIMIT, waiters.remove(0)).await.unwrap().unwrap().unwrap();
     assert_eq!(third.state(), State::Connected);
     drop(third);
     let next = timeout(WAIT_LIMIT, async { store.lock("/locks/a").await });
-    next.await.unwrap().unwrap();
+    let last = next.await.unwrap().unwrap();
+
+    store.put(&last.key(), "mine").keep_lease(false).await.unwrap();
+    let loss_error = timeout(WAIT_LIMIT, last.lost()).await.unwrap();
+    assert!(
+        loss_error.message().contains("lock key was deleted or modified"),
+        "{loss_error}"
+    );
 }
 
 #[tokio::test]

@@ -22,6 +22,8 @@ const DEFAULT_TTL: Duration = Duration::from_secs(30);
 const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(2);
 /// How long one lock request blocks on the node before the client sends another.
 const MAX_LONG_POLL_TIME: Duration = Duration::from_secs(20);
+/// A waiter looks for an ordinary key ahead of it after this time, so that a briefly held lock costs no listing.
+const FIRST_LONG_POLL_TIME: Duration = Duration::from_millis(100);
 /// How long a request that has timed out waits for the holder's key, which its error names.
 const HOLDER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -33,7 +35,8 @@ impl Client {
     ///
     /// # Errors
     /// The request fails after the client's timeout if no node is reachable at the start. Once queued, it waits through
-    /// outages. It returns [`Reason::Timeout`] if the lock is still taken when the [`LockRequest::wait`] limit expires.
+    /// outages. It returns [`Reason::Timeout`] if the lock is still taken when the [`LockRequest::wait`] limit expires,
+    /// and [`Reason::InvalidArgument`] if an ordinary key such as `NAME/1001` is ahead of it in the queue.
     pub fn lock<'a>(&'a self, name: &'a str) -> LockRequest<'a> {
         let options = LockOptions {
             name: name.to_owned(),
@@ -50,14 +53,18 @@ impl Client {
     /// holder may be an etcd client. The read is linearizable.
     ///
     /// # Errors
-    /// Returns an [`Error`] if the request is rejected or times out.
+    /// Returns [`Reason::InvalidArgument`] if an ordinary key such as `NAME/1001` is first in the queue, or another
+    /// [`Error`] if the request fails.
     pub async fn holder(&self, name: &str) -> Result<Option<Record>> {
         let waiters = self
             .skip_non_utf8_keys()
             .range(&format!("{name}/"))
             .consistency(crate::Consistency::Linearizable)
             .await?;
-        Ok(find_holder(name, waiters.records.iter()).cloned())
+        match find_holder(name, waiters.records.iter()) {
+            Some(holder) if is_ordinary_key(holder) => Err(ordinary_key_error(name, &holder.key)),
+            holder => Ok(holder.cloned()),
+        }
     }
 }
 
@@ -75,12 +82,33 @@ fn is_waiter(name: &str, key: &str, lease: u64) -> bool {
     let Some(segment) = key.strip_prefix(name).and_then(|remainder| remainder.strip_prefix('/')) else {
         return false;
     };
-    let is_decimal_id = !segment.is_empty() && segment.bytes().all(|byte| byte.is_ascii_digit());
-    let is_generated_id = segment.len() == 14
-        && segment.starts_with('1')
-        && segment.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     let is_negative_id = lease >= 1 << 63 && segment == format!("-{:x}", lease.wrapping_neg());
-    is_decimal_id || is_generated_id || is_negative_id || segment == format!("{lease:x}")
+    is_decimal(segment) || is_generated_id(segment) || is_negative_id || segment == format!("{lease:x}")
+}
+
+/// Returns whether a waiter is data whose name ends with a number, such as `/orders/1001`, and not the key of a client.
+fn is_ordinary_key(Record { key, lease, .. }: &Record) -> bool {
+    let segment = key.rsplit('/').next().unwrap_or(key);
+    let is_lease_id = segment == lease.to_string() || segment == format!("{lease:x}") || is_generated_id(segment);
+    *lease == 0 || (is_decimal(segment) && !is_lease_id)
+}
+
+fn is_decimal(segment: &str) -> bool {
+    !segment.is_empty() && segment.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// Returns whether this is a hexadecimal lease ID in the range in which the etcd port generates IDs.
+fn is_generated_id(segment: &str) -> bool {
+    segment.len() == 14
+        && segment.starts_with('1')
+        && segment.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+fn ordinary_key_error(name: &str, key: &str) -> Error {
+    Error::invalid(format!(
+        "cannot use {name} as a lock or election: {key} is an ordinary key, which clients count as a waiter. Use a \
+         name that has no data under it, or delete that key"
+    ))
 }
 
 /// A request to acquire a lock, created by [`Client::lock`] and sent when awaited.
@@ -109,7 +137,7 @@ impl<'a> LockRequest<'a> {
 
     /// Limits how long to wait for the lock. By default there is no limit.
     ///
-    /// The total time can exceed `limit` by the client's request timeout, plus one second to look up the holder.
+    /// The total time can exceed `limit` by twice the client's request timeout, plus one second to look up the holder.
     pub fn wait(mut self, limit: Duration) -> LockRequest<'a> {
         self.options.max_wait = Some(limit);
         self
@@ -151,7 +179,8 @@ impl LockOptions {
                     Ok(new_lease) => break new_lease,
                     Err(error) => {
                         let has_time_left = deadline.is_none_or(|deadline| Instant::now() < deadline);
-                        if !error.is_transient() || !has_time_left {
+                        let is_other_cluster = error.reason() == Some(Reason::ClusterIdMismatch);
+                        if !error.is_transient() || is_other_cluster || !has_time_left {
                             return Err(error);
                         }
                     }
@@ -163,10 +192,12 @@ impl LockOptions {
     /// Waits for the lock with this lease, and returns the fencing token.
     async fn wait_in_queue(&self, client: &Client, lease: &Lease, deadline: Option<Instant>) -> Result<u64> {
         let mut backoff = RETRY_BACKOFF_MIN;
+        let mut max_poll_time = FIRST_LONG_POLL_TIME;
+        let mut is_queue_checked = false;
         loop {
             let remaining_time = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
             let is_last_poll = remaining_time == Some(Duration::ZERO);
-            let poll_time = MAX_LONG_POLL_TIME.min(remaining_time.unwrap_or(MAX_LONG_POLL_TIME));
+            let poll_time = max_poll_time.min(remaining_time.unwrap_or(max_poll_time));
             let poll_time_ms = milliseconds(poll_time).unwrap_or(0);
             let arguments = vec![
                 self.name.as_str().into(),
@@ -183,6 +214,17 @@ impl LockOptions {
                     if waiters_ahead == 0 {
                         return Ok(fencing_token);
                     }
+
+                    max_poll_time = MAX_LONG_POLL_TIME;
+                    // The holder's key becomes an ordinary key if it loses its lease.
+                    if !is_queue_checked || waiters_ahead == 1 {
+                        match lease.hold(self.find_ordinary_key(client, fencing_token)).await? {
+                            Ok(Some(key)) => return Err(ordinary_key_error(&self.name, &key)),
+                            Ok(None) => is_queue_checked = true,
+                            // The waiter keeps its queue position, and checks again after its next request.
+                            Err(_) => {}
+                        }
+                    }
                 }
                 Err(error) if is_last_poll || !error.is_transient() => return Err(error),
                 Err(_) => {
@@ -196,11 +238,23 @@ impl LockOptions {
         }
     }
 
+    /// Returns an ordinary key that is ahead of the waiter with this fencing token.
+    async fn find_ordinary_key(&self, client: &Client, fencing_token: u64) -> Result<Option<String>> {
+        let client = client.skip_non_utf8_keys().with_session_reads();
+        let listing = client.range(&format!("{}/", self.name)).keys_only().await?;
+        let blocker = listing.records.into_iter().find(|record| {
+            let is_ahead = record.create_revision < fencing_token;
+            is_ahead && is_waiter(&self.name, &record.key, record.lease) && is_ordinary_key(record)
+        });
+        Ok(blocker.map(|record| record.key))
+    }
+
     /// Builds the error for a wait that has timed out, which names the holder if possible.
     async fn timeout_error(&self, client: &Client, lease: &Lease) -> Error {
         let holder = self.look_up_holder(client).await.ok().flatten();
         let other_holder = holder.filter(|holder| holder.lease != lease.id());
-        let explanation = other_holder.as_ref().map(explain_holder).unwrap_or_default();
+        let explanation =
+            other_holder.map_or_else(String::new, |holder| format!(": it is held by the key {}", holder.key));
 
         let name = &self.name;
         let max_wait = self.max_wait.unwrap_or_default();
@@ -216,18 +270,6 @@ impl LockOptions {
         let locks = client.0.execute(request).await?.result.read_rows(read_lock)?;
         let lock = locks.into_iter().find(|(name, _)| *name == self.name);
         lock.and_then(|(_, holder)| holder).map(Record::read).transpose()
-    }
-}
-
-/// Returns the end of a timeout's message. Data that is named like a waiter, such as `/orders/1001`, blocks a lock too.
-fn explain_holder(Record { key, lease, .. }: &Record) -> String {
-    let segment = key.rsplit('/').next().unwrap_or(key);
-    let is_lease_id = segment == lease.to_string() || segment == format!("{lease:x}");
-    let is_other_number = segment.bytes().all(|byte| byte.is_ascii_digit()) && !is_lease_id;
-    if *lease == 0 || is_other_number {
-        format!(": it is blocked by the key {key}, which is an ordinary record: use another name for the lock")
-    } else {
-        format!(": it is held by the key {key}")
     }
 }
 
@@ -363,7 +405,26 @@ impl Lock {
 
 #[cfg(test)]
 mod tests {
-    use super::is_waiter;
+    use super::*;
+
+    #[test]
+    fn waiter_is_ordinary_unless_its_name_can_be_a_lease_id() {
+        for (key, lease, expected) in [
+            ("/a/1001", 0, true),
+            ("/a/1001", 7, true),
+            ("/a/1001", 1_001, false),
+            ("/a/1001", 0x1001, false),
+            ("/a/10000000000001", 7, false),
+            ("/a/10000000000001", 0, true),
+        ] {
+            let waiter = Record {
+                key: key.to_owned(),
+                lease,
+                ..Record::default()
+            };
+            assert_eq!(is_ordinary_key(&waiter), expected, "{waiter:?}");
+        }
+    }
 
     #[test]
     fn waiters_are_the_same_keys_as_on_the_nodes() {
