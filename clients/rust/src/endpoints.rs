@@ -1,26 +1,16 @@
-//! The client's endpoints: their addresses, their health, and the choice of cluster.
-//!
-//! The endpoints may belong to two clusters, through misconfiguration or because `node recover` created a new cluster.
-//! Every request therefore carries the cluster ID, and nodes of other clusters reject it. Before its first request and
-//! after such a rejection, the client queries each endpoint, and `choose_cluster` applies these rules:
-//!
-//! - Only a cluster with a leader is eligible. While two clusters have a leader, every request fails.
-//! - The client stays with the cluster of its first response until that cluster has no leader and another one does.
-//! - The client starts on a node that has a leader. Its first read reflects at least the highest revision that any
-//!   endpoint reported.
+//! The client's endpoints: their addresses and their health. `cluster` decides which cluster they are used for.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Result};
 use crate::hedging::{Hedging, LatencyClass};
 use crate::mutex::lock_mutex;
 use crate::pacing::Pacing;
 use crate::retry_budget::RetryBudget;
-use crate::session::Session;
 use crate::silence::Silence;
 
 /// The initial delay before an unreachable endpoint is retried. It doubles with each failure.
@@ -359,90 +349,13 @@ fn is_valid_address(name: &str) -> bool {
         && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
-/// One endpoint's response during cluster discovery.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct EndpointStatus {
-    pub index: usize,
-    pub cluster_id: u64,
-    pub has_leader: bool,
-    pub revision: u64,
-}
-
-/// Chooses the cluster to use and a preferred endpoint in it.
-pub(crate) fn choose_cluster(session: &Session, endpoints: &Endpoints, statuses: &[EndpointStatus]) -> Result<()> {
-    let clusters_with_leader: BTreeSet<u64> = statuses
-        .iter()
-        .filter(|status| status.has_leader)
-        .map(|status| status.cluster_id)
-        .collect();
-    if clusters_with_leader.len() > 1 {
-        return Err(ambiguous_cluster_error(endpoints, statuses, &clusters_with_leader));
-    }
-
-    endpoints.set_cluster_known(!statuses.is_empty());
-    let Some(first_status) = statuses.first() else {
-        return Ok(());
-    };
-    if let Some(cluster_id) = clusters_with_leader.first() {
-        session.adopt_cluster(*cluster_id);
-    } else if session.cluster_id() == 0 {
-        session.adopt_cluster(first_status.cluster_id);
-    }
-
-    let cluster_id = session.cluster_id();
-    let cluster_statuses = || statuses.iter().filter(|status| status.cluster_id == cluster_id);
-    let Some(newest_revision) = cluster_statuses().map(|status| status.revision).max() else {
-        return Ok(());
-    };
-    session.observe_revision(cluster_id, newest_revision);
-
-    let mut candidates: Vec<_> = cluster_statuses().filter(|status| status.has_leader).collect();
-    if candidates.is_empty() {
-        // Without a leader, a lagging node cannot catch up.
-        candidates.extend(cluster_statuses().filter(|status| status.revision == newest_revision));
-    }
-    let preferred_index = endpoints.preferred_index();
-    if candidates.iter().all(|status| status.index != preferred_index) {
-        endpoints.prefer(candidates[0].index);
-    }
-    Ok(())
-}
-
-fn ambiguous_cluster_error(endpoints: &Endpoints, statuses: &[EndpointStatus], cluster_ids: &BTreeSet<u64>) -> Error {
-    let names = endpoints.names();
-    let describe_cluster = |cluster_id: &u64| {
-        let cluster_statuses = statuses.iter().filter(|status| status.cluster_id == *cluster_id);
-        let addresses: Vec<&str> = cluster_statuses.map(|status| &*names[status.index]).collect();
-        format!("cluster {cluster_id} at {}", addresses.join(", "))
-    };
-    let descriptions: Vec<String> = cluster_ids.iter().map(describe_cluster).collect();
-    let message = format!(
-        "the endpoints belong to different clusters, and each has a leader: {}. Use the endpoints of one cluster only",
-        descriptions.join("; ")
-    );
-    Error::Rejected(Reason::ClusterIdMismatch, message)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const CLUSTER_ID: u64 = 9;
-    const OTHER_CLUSTER_ID: u64 = 11;
+    use crate::error::Reason;
 
     fn endpoints(names: &str) -> Endpoints {
         Endpoints::parse(names).unwrap()
-    }
-
-    /// Reports the index, the cluster, whether it has a leader, and the revision of each endpoint.
-    fn discover(session: &Session, endpoints: &Endpoints, rows: &[(usize, u64, bool, u64)]) -> Result<()> {
-        let to_status = |&(index, cluster_id, has_leader, revision): &_| EndpointStatus {
-            index,
-            cluster_id,
-            has_leader,
-            revision,
-        };
-        choose_cluster(session, endpoints, &rows.iter().map(to_status).collect::<Vec<_>>())
     }
 
     #[test]
@@ -534,52 +447,5 @@ mod tests {
             })
             .collect();
         assert_eq!(discovery_seconds, [1, 271, 303, 313]);
-    }
-
-    #[test]
-    fn endpoints_of_two_clusters_with_leaders_are_rejected() {
-        let (session, endpoints) = (Session::new(), endpoints("a:1,b:1,c:1"));
-        let statuses = [
-            (0, CLUSTER_ID, true, 5),
-            (1, OTHER_CLUSTER_ID, true, 5),
-            (2, CLUSTER_ID, false, 5),
-        ];
-        let error = discover(&session, &endpoints, &statuses).unwrap_err();
-        assert_eq!(error.reason(), Some(Reason::ClusterIdMismatch));
-        assert!(error.message().contains("cluster 9 at a:1, c:1; cluster 11 at b:1"));
-        assert!(!endpoints.is_cluster_known());
-        assert_eq!(session.seen_revision(), None);
-    }
-
-    #[test]
-    fn client_switches_clusters_only_if_the_other_has_a_leader() {
-        let (session, endpoints) = (Session::new(), endpoints("a:1,b:1"));
-        session.observe_revision(OTHER_CLUSTER_ID, 7);
-        for (has_leader, seen_revision, index) in [(false, (OTHER_CLUSTER_ID, 7), 1), (true, (CLUSTER_ID, 50), 0)] {
-            let statuses = [(0, CLUSTER_ID, has_leader, 50), (1, OTHER_CLUSTER_ID, false, 5)];
-            discover(&session, &endpoints, &statuses).unwrap();
-            assert_eq!(session.seen_revision(), Some(seen_revision));
-            assert_eq!(endpoints.preferred_index(), index);
-        }
-    }
-
-    #[test]
-    fn session_starts_at_the_highest_reported_revision() {
-        let (session, endpoints) = (Session::new(), endpoints("a:1,b:1,c:1"));
-        discover(&session, &endpoints, &[]).unwrap();
-        assert!(!endpoints.is_cluster_known(), "no endpoint has responded");
-        let statuses = [
-            (0, CLUSTER_ID, false, 3),
-            (1, CLUSTER_ID, true, 8),
-            (2, CLUSTER_ID, true, 9),
-        ];
-        discover(&session, &endpoints, &statuses).unwrap();
-        assert!(endpoints.is_cluster_known());
-        assert_eq!(session.seen_revision(), Some((CLUSTER_ID, 9)));
-        assert_eq!(endpoints.preferred_index(), 1);
-        // Without a leader, a node that lags cannot catch up.
-        let statuses = [(0, CLUSTER_ID, false, 3), (2, CLUSTER_ID, false, 9)];
-        discover(&session, &endpoints, &statuses).unwrap();
-        assert_eq!(endpoints.preferred_index(), 2);
     }
 }

@@ -53,7 +53,7 @@ pub enum Reason {
     MemberNotFound,
     /// The node to add belongs to another cluster, or is already a voter.
     MemberExists,
-    /// The endpoints belong to two different clusters, or the cluster has been replaced.
+    /// The endpoints belong to two clusters, or to another than the client's, or a recovery has replaced the cluster.
     ClusterIdMismatch,
     /// The user lacks the permission for this operation.
     PermissionDenied,

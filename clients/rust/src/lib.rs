@@ -34,6 +34,7 @@ mod batching;
 mod call;
 mod check_state;
 mod client;
+mod cluster;
 mod connection;
 mod consistency;
 #[cfg(feature = "danube")]

@@ -31,7 +31,7 @@ pub(crate) struct Session {
     next_request_id: AtomicU64,
     /// The cluster ID and the highest revision seen.
     seen_revision: Mutex<Option<(u64, u64)>>,
-    /// Whether the session stays with its cluster even after another cluster has replaced it.
+    /// Whether the session stays with its cluster even after a recovery has replaced it.
     is_pinned: AtomicBool,
     /// The first cluster that a pinned session did not switch to.
     replacement_cluster_id: SetOnce<u64>,

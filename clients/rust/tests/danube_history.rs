@@ -2,11 +2,13 @@
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use danube_core::metadata::{MetaOptions, MetadataStore as _, WatchEvent};
 use danube_raft_client::danube::{Leadership, Store, STALE_BROKER_EXIT_CODE};
 use danube_raft_client::Client;
 use futures_util::future::join_all;
+use futures_util::StreamExt as _;
 use serde_json::{json, Value};
 use tokio::time::timeout;
 
@@ -82,10 +84,33 @@ async fn recovery_from_a_surviving_node_stops_brokers() {
     assert_brokers_stop(cluster, recover, "has replaced cluster").await;
 }
 
+/// A broker that exited would be restarted, and would then use the empty cluster.
 #[tokio::test]
-async fn new_cluster_on_the_same_endpoint_stops_brokers() {
-    let wipe = |cluster: &mut Cluster| edit_data(cluster, "rm -r 0");
-    assert_brokers_stop(start_node().await, wipe, "has replaced cluster").await;
+async fn broker_outlasts_an_empty_cluster_on_the_same_endpoint() {
+    let mut cluster = start_node().await;
+    let broker = Broker::start(&cluster).await;
+    broker.put("/topics/a", 1).await.unwrap();
+    let mut events = broker.watch(ASSIGNMENTS).await;
+    edit_data(&mut cluster, "mv 0 unmounted");
+    cluster.nodes[0].restart();
+    let writer = broker.clone();
+    let write = tokio::spawn(async move { writer.put("/topics/b", 2).await });
+    let find_error = async || broker.store.client().revision().await.unwrap_err();
+    eventually(find_error, |error| error.message().contains("not a recovery")).await;
+    // The watch gives up on a cluster after a backoff of at most one second.
+    timeout(Duration::from_secs(3), events.next()).await.unwrap_err();
+    let value = broker.store.get("/topics/a", MetaOptions::None).await.unwrap();
+    assert_eq!(value, Some(json!(1)));
+    assert_eq!(cluster.client().count("/topics/").await, Ok(0));
+
+    broker.set_link(Link::Partitioned);
+    edit_data(&mut cluster, "rm -r 0 && mv unmounted 0");
+    cluster.nodes[0].restart();
+    cluster.client().put(ASSIGNMENT, "null").await.unwrap();
+    broker.set_link(Link::Connected);
+    assert!(matches!(next_event(&mut events).await, WatchEvent::Put { key, .. } if key == ASSIGNMENT.as_bytes()));
+    timeout(WAIT_LIMIT, write).await.unwrap().unwrap().unwrap();
+    assert_eq!(broker.stop_message(), None);
 }
 
 #[tokio::test]

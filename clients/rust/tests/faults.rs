@@ -3,12 +3,12 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use danube_raft_client::{Client, Consistency, Kind, State};
+use danube_raft_client::{Client, Consistency, Kind, Reason, State};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-use crate::support::Cluster;
+use crate::support::{danube_raft, wait_until, Cluster};
 
 const WAIT_LIMIT: Duration = Duration::from_secs(30);
 const TASKS: usize = 50;
@@ -90,6 +90,43 @@ async fn default_read_sees_the_write_of_another_client_and_needs_a_quorum() {
         let store = timeout(WAIT_LIMIT, danube_raft_client::danube::Store::open(&readers[0])).await;
         assert!(store.unwrap().unwrap().mirror().get("/a").unwrap().is_some());
     }
+}
+
+#[tokio::test]
+async fn client_follows_a_recovery_but_not_an_empty_cluster() {
+    let mut cluster = Cluster::start(1);
+    let store = cluster.client();
+    let data_directory = cluster.directory.path().join("0");
+    store.put("/a", "1").await.unwrap();
+    let first_id = store.allocate_id("/ids").await.unwrap();
+    let mirror = store.mirror("/a").await.unwrap();
+    let save = ["snapshot", "save", "backup.snap", "--endpoints", &cluster.endpoints()];
+    danube_raft(cluster.directory.path(), &save);
+
+    cluster.nodes[0].kill();
+    std::fs::remove_dir_all(&data_directory).unwrap();
+    cluster.nodes[0].restart();
+    let new_client = cluster.client();
+    for _ in 0..5 {
+        new_client.put("/other", "").await.unwrap();
+    }
+    for error in [
+        store.get("/a").await.unwrap_err(),
+        store.allocate_id("/ids").await.unwrap_err(),
+    ] {
+        assert_eq!(error.reason(), Some(Reason::ClusterIdMismatch));
+        assert!(error.message().contains("volume is not mounted"), "{error}");
+    }
+    wait_until(WAIT_LIMIT, || mirror.state() == State::Suspended).await;
+    assert_eq!(mirror.count(), Ok(1));
+
+    cluster.nodes[0].kill();
+    std::fs::remove_dir_all(&data_directory).unwrap();
+    cluster.recover(0, &["--from", "backup.snap"]);
+    cluster.nodes[0].restart();
+    assert!(store.allocate_id("/ids").await.unwrap() > first_id);
+    let written = store.put("/a", "2").await.unwrap();
+    mirror.wait_for(written.revision, WAIT_LIMIT).await.unwrap();
 }
 
 /// Passes the endpoints to the child process that holds the lock.

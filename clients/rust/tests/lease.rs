@@ -152,7 +152,8 @@ async fn lock_is_lost_when_its_cluster_is_replaced() {
     // A new cluster assigns the same IDs.
     let second = cluster.client().lock("/locks/a").ttl(LONG_TTL / 2).await.unwrap();
     assert_eq!((first.key(), first.token()), (second.key(), second.token()));
-    timeout(WAIT_LIMIT, first.lost()).await.unwrap();
+    let error = timeout(WAIT_LIMIT, first.lost()).await.unwrap();
+    assert!(error.message().contains("not a recovery"), "{error}");
     drop(first);
     assert!(
         timeout(LONG_TTL / 4, second.lost()).await.is_err(),

@@ -20,9 +20,10 @@ use super::listing::Listing;
 use super::outage::{is_outage, retry};
 use super::receipt::{has_legacy_broker, RECEIPTS_PREFIX};
 use super::store::{local_reader, Store};
+use crate::client::Client;
 use crate::error::{Error, Reason, Result};
 use crate::record::{Event, Kind, Record};
-use crate::watch::Watch;
+use crate::watch::{Watch, WatchRequest};
 
 pub(super) struct EventStream {
     store: Store,
@@ -33,6 +34,17 @@ pub(super) struct EventStream {
     /// The `create_revision` of each of the broker's assignments, as of the last delivered event. Empty unless this is
     /// its own watch.
     assignments: BTreeMap<String, u64>,
+}
+
+fn watch_request<'a>(client: &'a Client, prefix: &str) -> WatchRequest<'a> {
+    let request = client.watch(prefix);
+    if is_broker_prefix(prefix) {
+        return request.and(RECEIPTS_PREFIX);
+    }
+    match escaped_prefix(prefix) {
+        Some(escaped_prefix) => request.and(&escaped_prefix),
+        None => request,
+    }
 }
 
 impl EventStream {
@@ -53,20 +65,16 @@ impl EventStream {
     async fn try_open(store: &Store, prefix: &str, listing: Option<&Listing>) -> Result<EventStream> {
         let client = local_reader(store.client());
         let mut assignments = BTreeMap::new();
-        let watch = if let Some(listing) = listing {
+        let mut request = watch_request(&client, prefix);
+        if let Some(listing) = listing {
             assignments.clone_from(&listing.assignments);
-            let request = client.watch(prefix).and(RECEIPTS_PREFIX);
-            request.from(listing.revision + 1).await?
-        } else if is_broker_prefix(prefix) {
-            let watch = client.watch(prefix).and(RECEIPTS_PREFIX).await?;
+            request = request.from(listing.revision + 1);
+        }
+        let watch = request.await?;
+        if listing.is_none() && is_broker_prefix(prefix) {
             let records = client.range(prefix).at(watch.revision()).await?.records;
             assignments = Listing::new(watch.revision(), records.iter()).assignments;
-            watch
-        } else if let Some(escaped_prefix) = escaped_prefix(prefix) {
-            client.watch(prefix).and(&escaped_prefix).await?
-        } else {
-            client.watch(prefix).await?
-        };
+        }
         Ok(EventStream {
             store: store.clone(),
             prefix: prefix.to_owned(),
@@ -100,6 +108,11 @@ impl EventStream {
 
             match self.watch.changes().await {
                 Some(Ok(events)) => self.enqueue(events),
+                Some(Err(Error::Rejected(Reason::ClusterIdMismatch, _))) => {
+                    if let Err(error) = self.resume_watch().await {
+                        return Err(self.restart_watch(&error.to_string()).await);
+                    }
+                }
                 Some(Err(error)) => return Err(self.restart_watch(&error.to_string()).await),
                 None => return Err(self.restart_watch("the stream closed").await),
             }
@@ -190,6 +203,15 @@ impl EventStream {
             Ok(Some(marker)) if marker.mod_revision == revision => true,
             marker => is_unload_marker(marker?.as_ref()) && !is_unloading,
         })
+    }
+
+    /// Continues the watch without a gap, once the endpoints lead to the broker's own cluster again.
+    async fn resume_watch(&mut self) -> Result<()> {
+        let client = local_reader(self.store.client());
+        let operation_name = format!("resume the watch on {}", self.prefix);
+        let request = watch_request(&client, &self.prefix).from(self.watch.revision() + 1);
+        self.watch = retry(&operation_name, is_outage, || request.clone()).await?;
+        Ok(())
     }
 
     /// Replaces the watch, and returns the error that makes the broker reload its state.

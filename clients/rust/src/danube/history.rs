@@ -6,12 +6,13 @@
 //!
 //! | Change                                      | Evidence                           | Fence                      |
 //! |---------------------------------------------|------------------------------------|----------------------------|
-//! | `node recover`, or a new cluster            | only another cluster has a leader  | the cluster ID is pinned   |
+//! | `node recover`                              | only the recovery has a leader     | the cluster ID is pinned   |
 //! | a reverted disk, or `danube-raft restore /` | the receipt's serial has gone back | writes depend on it        |
 //! | `danube-raft restore` of an assignment      | a delete event without a receipt   | the event is withheld      |
 //! | a new cluster with other access keys        | all nodes reject the access key    | every request is rejected  |
 //!
-//! An outage, a change of the Raft leader or a compaction produces none of this evidence.
+//! An outage, a change of the Raft leader or a compaction produces none of this evidence. An unrelated cluster
+//! counts as an outage, because a broker that was stopped and restarted would take its empty store for the truth.
 //!
 //! A broker whose topics have failed over is stopped in the same way. See `events.rs`.
 
@@ -144,7 +145,7 @@ impl History {
         )))
     }
 
-    /// Stops the broker when another cluster replaces the store, or when the nodes reject the mirror permanently.
+    /// Stops the broker when a recovery replaces the store, or when the nodes reject the mirror permanently.
     pub async fn monitor(&self, mut mirror: Mirror) {
         let session = &self.client.0.session;
         let mirror_rejection = async {

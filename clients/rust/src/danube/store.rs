@@ -62,7 +62,7 @@ impl Store {
     /// From then on, `client` and its clones never switch to another cluster.
     ///
     /// # Process exit
-    /// If the store is later restored or replaced, rejects the access key, or has moved the broker's topics while it
+    /// If the store is later restored or recovered, rejects the access key, or has moved the broker's topics while it
     /// was unresponsive, the broker's topics may no longer match the metadata. The store then logs the cause and
     /// **exits the process** with [`super::STALE_BROKER_EXIT_CODE`]. To shut down in another way, use
     /// [`Store::open_with_stop_handler`].

@@ -1,6 +1,6 @@
 //! The requests that a client sends on its own behalf, to learn its cluster, the members and the current revision.
 //!
-//! `endpoints` decides when they are due, and which cluster to use.
+//! `endpoints` decides when they are due, and `cluster` which cluster to use.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,9 +10,10 @@ use rmpv::Value;
 use tokio::time::{timeout_at, Instant};
 
 use super::{time_left, Dispatcher};
-use crate::call::CONNECT_TIMEOUT;
+use crate::call::{Reply, CONNECT_TIMEOUT};
+use crate::cluster::{choose_cluster, is_same_lineage, is_usable, EndpointStatus};
 use crate::consistency::Consistency;
-use crate::endpoints::{choose_cluster, EndpointStatus, Endpoints};
+use crate::endpoints::Endpoints;
 use crate::error::{Error, Reason, Result};
 use crate::wire::empty_range_arguments;
 
@@ -52,7 +53,7 @@ impl Dispatcher {
         }
     }
 
-    /// Determines which cluster to use. Fails if the endpoints belong to two clusters that both have a leader.
+    /// Determines which cluster to use. Fails if there are two, or only an unusable cluster has a leader.
     pub async fn discover_cluster(&self, deadline: Instant) -> Result<()> {
         let requested_at = Instant::now();
         let Ok(mut last_discovery) = timeout_at(deadline, self.last_discovery.lock()).await else {
@@ -80,24 +81,24 @@ impl Dispatcher {
         result
     }
 
-    /// Fetches the cluster IDs of the configured endpoints or, if none responds, of the discovered endpoints.
+    /// Fetches the cluster IDs of the configured endpoints and, if none has a usable cluster, of the discovered ones.
     async fn query_endpoints(&self, connect_timeout: Duration, time_limit: Duration) -> Vec<EndpointStatus> {
         let endpoint_names = self.endpoints.names();
         let configured_count = self.endpoints.configured_count();
-        for indexes in [0..configured_count, configured_count..endpoint_names.len()] {
-            let queries =
-                indexes.map(|index| self.query_endpoint(index, &endpoint_names[index], connect_timeout, time_limit));
-            // From this host, a member's advertised address may lead to a node of another cluster.
-            let is_trusted = |status: &EndpointStatus| {
-                status.index < configured_count || status.cluster_id == self.session.cluster_id()
-            };
-            let mut statuses: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
-            statuses.retain(is_trusted);
-            if !statuses.is_empty() {
-                return statuses;
-            }
+        let query = |index: usize| self.query_endpoint(index, &endpoint_names[index], connect_timeout, time_limit);
+
+        let responses = join_all((0..configured_count).map(query)).await;
+        let mut statuses: Vec<_> = responses.into_iter().flatten().collect();
+        let is_in_usable_cluster = |status: &EndpointStatus| is_usable(&self.session, status.cluster_id, &statuses);
+        if statuses.iter().any(is_in_usable_cluster) {
+            return statuses;
         }
-        Vec::new()
+
+        // From this host, a member's advertised address may lead to a node of another cluster.
+        let is_trusted = |status: &EndpointStatus| status.cluster_id == self.session.cluster_id();
+        let responses = join_all((configured_count..endpoint_names.len()).map(query)).await;
+        statuses.extend(responses.into_iter().flatten().filter(is_trusted));
+        statuses
     }
 
     /// Fetches the cluster ID of one endpoint.
@@ -108,18 +109,42 @@ impl Dispatcher {
         connect_timeout: Duration,
         time_limit: Duration,
     ) -> Option<EndpointStatus> {
-        let mut request = self.request("leadership_poll", Vec::new());
-        request.timeout = DISCOVERY_TIMEOUT.min(time_limit);
-        request.is_single_attempt = true;
-
-        let endpoint = Endpoints::new(vec![name.clone()]);
-        let target = Some((&endpoint, connect_timeout));
-        let mut reply = self.run_attempts(&request, target, None).await.ok()?;
-        Some(EndpointStatus {
+        let deadline = Instant::now() + DISCOVERY_TIMEOUT.min(time_limit);
+        let query = |op| self.send_to_endpoint(op, name, connect_timeout, deadline);
+        let mut reply = query("leadership_poll").await?;
+        let mut status = EndpointStatus {
             index,
             cluster_id: reply.cluster_id,
             has_leader: reply.result.read_u64().is_ok_and(|leader| leader != 0),
             revision: reply.revision,
-        })
+            has_replaced_own_cluster: false,
+        };
+
+        let own_id = self.session.cluster_id();
+        if own_id != 0 && status.has_leader && !is_same_lineage(own_id, status.cluster_id) {
+            let report = query("status")
+                .await
+                .map_or(Value::Nil, |mut reply| reply.result.next());
+            let replaced_ids = report["replaced_cluster_ids"].as_array();
+            status.has_replaced_own_cluster = replaced_ids.is_some_and(|ids| ids.contains(&own_id.into()));
+        }
+        Some(status)
+    }
+
+    /// Sends one attempt of an operation without arguments to one endpoint.
+    async fn send_to_endpoint(
+        &self,
+        op: &'static str,
+        name: &Arc<str>,
+        connect_timeout: Duration,
+        deadline: Instant,
+    ) -> Option<Reply> {
+        let mut request = self.request(op, Vec::new());
+        request.timeout = time_left(deadline);
+        request.is_single_attempt = true;
+
+        let endpoint = Endpoints::new(vec![name.clone()]);
+        let target = Some((&endpoint, connect_timeout));
+        self.run_attempts(&request, target, None).await.ok()
     }
 }

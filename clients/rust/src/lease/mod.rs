@@ -111,6 +111,8 @@ struct RenewalState {
     earliest_expiry: Duration,
     /// Why the lease was lost. Never cleared, because the owner may already have observed the loss.
     loss_reason: Option<String>,
+    /// The error of the last renewal, if it has found another cluster.
+    cluster_mismatch: Option<String>,
     /// Whether the lease no longer exists on the nodes.
     is_deleted: bool,
 }
@@ -238,6 +240,7 @@ impl SharedLease {
                 started_at,
                 earliest_expiry: started_at + ttl,
                 loss_reason: None,
+                cluster_mismatch: None,
                 is_deleted: false,
             }),
             loss_signal: Notify::new(),
@@ -249,10 +252,9 @@ impl SharedLease {
         let now = uptime();
         if renewal.loss_reason.is_none() && now + self.ttl / 3 >= renewal.earliest_expiry {
             let loss_threshold = 2 * self.ttl / 3;
-            renewal.loss_reason = Some(format!(
-                "it was not renewed for {loss_threshold:?}, because the cluster was unavailable or this process was \
-                 paused"
-            ));
+            let default_cause = "the cluster was unavailable or this process was paused";
+            let cause = renewal.cluster_mismatch.as_deref().unwrap_or(default_cause);
+            renewal.loss_reason = Some(format!("it was not renewed for {loss_threshold:?}, because {cause}"));
         }
 
         if renewal.loss_reason.is_some() {
@@ -424,7 +426,12 @@ async fn renew_with_retries(shared: &SharedLease, next_renewal_at: Instant) {
     loop {
         let started_at = uptime();
         let renewal = shared.client.keep_alive(shared.lease_id, shared.renewal_timeout());
-        match renewal.await {
+        let result = renewal.await;
+        lock_mutex(&shared.renewal).cluster_mismatch = match &result {
+            Err(Error::Rejected(Reason::ClusterIdMismatch, message)) => Some(message.clone()),
+            _ => None,
+        };
+        match result {
             Ok(()) => return shared.record_renewal(started_at),
             Err(error) if error.reason() == Some(Reason::LeaseNotFound) || shared.is_cluster_replaced() => {
                 lock_mutex(&shared.renewal).is_deleted = true;

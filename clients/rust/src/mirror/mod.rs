@@ -1,8 +1,8 @@
 //! Mirrors: live in-memory copies of all records under a prefix.
 //!
 //! A background task lists the records and then watches them. A mirror never goes back in time, because every listing
-//! carries the highest revision that the client has seen. The only exception is a replaced cluster, as after
-//! `danube-raft node recover`: the mirror then starts over.
+//! carries the highest revision that the client has seen. The only exception is `danube-raft node recover`: the
+//! mirror then starts over.
 //!
 //! Readers always see a complete revision and do not wait for an update in progress. The task updates a copy of the
 //! view, which shares its unchanged parts with the original.
@@ -446,7 +446,9 @@ impl Updater {
         let prefixes = self.view.borrow().prefixes.clone();
         loop {
             match self.load(prefixes.clone(), disconnected_at).await {
-                Err(error @ Error::Fatal(_)) => tracing::warn!("the mirror of {prefixes:?} is suspended: {error}"),
+                Err(error @ (Error::Fatal(_) | Error::Rejected(Reason::ClusterIdMismatch, _))) => {
+                    tracing::warn!("the mirror of {prefixes:?} is suspended: {error}");
+                }
                 Err(error) if error.is_transient() => {
                     tracing::debug!("failed to reload the mirror of {prefixes:?}, retrying: {error}");
                 }
