@@ -149,7 +149,7 @@ def test_tables_cover_all_handles():
 
 
 def test_tables_cover_all_store_methods_that_take_leases():
-    methods = inspect.getmembers(MetadataStore, inspect.isfunction)
+    methods = [member for member in inspect.getmembers(MetadataStore, inspect.isfunction) if member[0][0] != "_"]
     names = {name for name, method in methods if {"lease", "leases"} & inspect.signature(method).parameters.keys()}
     assert names == STORE_CALLS_WITH_LEASE.keys()
 

@@ -52,7 +52,7 @@ class RandomStore:
 
     def _put(self, key=None):
         key, value = key or self._rng.choice(KEYS), self._value()
-        self._execute("put", key, value, True)
+        self._execute("put", key, value, True, 0)
         self._commit((key, value))
 
     def _put_with_ttl(self):
@@ -68,7 +68,7 @@ class RandomStore:
     def _txn(self, deleted=None):
         deleted = deleted or self._rng.choice(KEYS)
         written, value = self._rng.choice([key for key in KEYS if key != deleted]), self._value()
-        self._execute("txn", (), (("range", KEY_MARK), ("delete", deleted, True), ("put", written, value, True)))
+        self._execute("txn", (), (("range", KEY_MARK), ("delete", deleted, True), ("put", written, value, True, 0)))
         self._commit((deleted, None), (written, value))
 
     def _other_command(self):
