@@ -165,7 +165,7 @@ def test_listener_receives_suspended_state_if_no_node_is_reachable():
 def test_lock_timeout_without_connection_says_lock_state_is_unknown(danube_node):
     with MetadataStore(danube_node.endpoint, timeout_ms=1_000) as store:
         lock = store.lock("/l", wait_ms=300)
-        lock._async_resource._send = raise_no_connection
+        lock._async_resource._store._wait_for_lock = raise_no_connection
         with pytest.raises(errors.Timeout, match="could not determine within 300 ms whether /l is free: nothing there"):
             lock.open()
 

@@ -54,6 +54,8 @@ EXCEPTIONS = {
         "tests/client/test_mirror.py::test_mirror_accepts_bytes_prefix_and_key": "its readers share a record",
         "tests/client/aio/test_store.py::test_watch_starts_when_awaited": "it requires a watch to miss a put",
         "tests/client/aio/test_store.py::test_watch_closed_while_starting": "it depends on internals",
+        "tests/client/test_misbehaving_callbacks.py::test_lock_timeout_without_connection": "it depends on internals",
+        "tests/client/test_unopened_handles.py::test_tables_cover_all_store_methods": "it forbids a private method",
         "tests/process/test_req_client.py::test_connection_that_ended_while_idle": "it takes any cluster as recovered",
         _TUTORIAL_TEST: "it forbids the table of authors in the preview of `restore`",
     },
