@@ -192,7 +192,8 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
         replace_node(first, CHECKOUT)
         await_level(cluster, old_release.feature_level)
         raise_level(cluster)
-        check_commands(old_release, tmp_path, "raised", 3)
+        # The command line of 0.1.0 finds users only by their copies under /users/, which the rise deletes.
+        check_commands(old_release if old_release.feature_level > 1 else CHECKOUT, tmp_path, "raised", 3)
         matrix.check([last], has_etcd_ports=True)
 
     with ExitStack() as stack:
