@@ -42,11 +42,11 @@ def test_prefix_read_returns_every_match(store):
     assert store.count("/many/") == len(keys)
 
 
-def test_swap_keeps_a_lease_only_if_it_names_the_lease(store):
+def test_swap_keeps_or_drops_a_lease_as_it_says(store):
     lease = store.lease_grant(60_000)
     store.put_many({"/leased": 1, "/permanent": 1}, lease=lease)
     assert store.compare_and_swap("/leased", 1, 2, lease=lease)
-    assert store.compare_and_swap("/permanent", 1, 2)
+    assert store.compare_and_swap("/permanent", 1, 2, keep_lease=False)
     assert store.lease_keys(lease) == ["/leased"]
     store.lease_revoke(lease)
 

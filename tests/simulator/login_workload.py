@@ -243,7 +243,7 @@ class LoginWorkload:
     def _send_client_request(self, user, node, barrier_index=None):
         key, login = self._rng.choice(KEYS), self._login_by_user.get(user, Login())
         request_weights = {
-            ("put", key, b"%d" % len(self.exchanges)): 10,
+            ("put", key, b"%d" % len(self.exchanges), False, 0): 10,
             ("get", key): 3,
             ("read_txn", (), (("get", key),)): 2,
             ("watch_range", *self._rng.choice(WATCH_RANGES)): 1,
