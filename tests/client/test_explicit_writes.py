@@ -1,11 +1,15 @@
 """The clients and commands make a key permanent, or delete a prefix in steps, only if the caller says so."""
 
+import json
 import pickle
+from base64 import b64encode
+from contextlib import closing
+from http.client import HTTPConnection
 
 import pytest
 
 from danube_raft import Key, MetadataStore, errors, when
-from tests.support.nodes.real_node import RealNode
+from tests.support.nodes.real_node import RealNode, free_ports
 
 MAX_KEYS = 20
 
@@ -29,8 +33,13 @@ WRITES = {
 
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory):
-    with RealNode(tmp_path_factory.mktemp("node") / "data", delete_max_keys=MAX_KEYS) as node:
+def etcd_address():
+    return f"127.0.0.1:{free_ports(1)[0]}"
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory, etcd_address):
+    with RealNode(tmp_path_factory.mktemp("node") / "data", delete_max_keys=MAX_KEYS, etcd_listen=etcd_address) as node:
         yield node
 
 
@@ -119,3 +128,23 @@ def test_delete_command_takes_steps_only_when_asked(node, store):
     assert "--in-steps" in run("--prefix").stderr
     assert run("--in-steps").returncode == 2
     assert run("--prefix", "--in-steps", "-o", "simple").stdout == f"{MAX_KEYS + 1}\n"
+
+
+def test_etcd_port_drops_leases_and_takes_steps_unasked(store, etcd_address):
+    def post(method, **request):
+        with closing(HTTPConnection(etcd_address, timeout=20)) as connection:
+            connection.request("POST", f"/v3/kv/{method}", json.dumps(request, default=lambda b: b64encode(b).decode()))
+            return json.load(connection.getresponse())
+
+    put = {"key": b"/k", "value": b"2"}
+    for form in ("put", "txn", "swap"):
+        revision = store.put_with_ttl("/k", 1, 60_000).revision
+        compare = [{"key": b"/k", "target": "MOD", "mod_revision": revision}] if form == "swap" else []
+        if form == "put":
+            post("put", **put)
+        else:
+            post("txn", compare=compare, success=[{"request_put": put}])
+        assert value_and_lease(store) == (2, 0)
+
+    store.put_many({f"/k/{number}": number for number in range(MAX_KEYS + 1)})
+    assert post("deleterange", key=b"/k/", range_end=b"/k0")["deleted"] == str(MAX_KEYS + 1)
