@@ -94,7 +94,8 @@ impl EventStream {
                     .await
                     .map_err(to_metadata_error)?;
                 // The broker may read related keys when it handles the event.
-                self.store.wait_for_mirror(event.record.mod_revision).await;
+                let catch_up = self.store.wait_for_mirror(event.record.mod_revision);
+                catch_up.await.map_err(to_metadata_error)?;
 
                 if self.is_withheld_expiry(&event) {
                     continue;
@@ -233,7 +234,9 @@ impl EventStream {
         }
 
         // The new watch starts before the broker reloads its state, so no change is missed.
-        self.store.wait_for_mirror(self.watch.revision()).await;
+        if let Err(error) = self.store.wait_for_mirror(self.watch.revision()).await {
+            return to_metadata_error(error);
+        }
         // Danube's brokers match the word "lagged".
         MetadataError::WatchError("watch lagged: events may have been missed; reload the watched keys".to_owned())
     }

@@ -16,7 +16,7 @@ use super::keys::{registered_broker, LEADER_KEY, LOAD_REPORTS_PREFIX, UNASSIGNED
 use super::outage::{is_outage, retry, RETRY_DELAY};
 use super::rebalance::{plan_rebalance, restore_rebalance_target};
 use super::store::Store;
-use super::writer::{OutagePolicy, WriteCompletion};
+use super::writer::{ConditionalWrite, OutagePolicy, WriteCompletion};
 use crate::error::{Error, Reason};
 use crate::record::{PutResult, Record};
 use crate::transaction::{Condition, Step, Transaction};
@@ -57,10 +57,31 @@ impl Store {
         }
     }
 
+    /// Waits until reads reflect the write at `revision`. A mirror that lags counts as an outage.
+    async fn wait_for_write(&self, revision: u64, outage_policy: OutagePolicy) -> Result<()> {
+        let result = match outage_policy {
+            OutagePolicy::Wait => self.wait_for_mirror(revision).await,
+            OutagePolicy::Fail => self.mirror.wait(revision).await,
+            OutagePolicy::Defer => self.mirror.wait(revision).await.or(Ok(())),
+        };
+        result.map_err(to_metadata_error)
+    }
+
+    /// Runs a conditional write, and waits until reads reflect it.
+    async fn transact(&self, key: &str, write: ConditionalWrite) -> Result<()> {
+        let completion = self.writer.transact(write).await;
+        self.finish_write(key, completion, OutagePolicy::Fail).await
+    }
+
     /// Waits until reads reflect a write, and converts a conflict to an error.
-    async fn finish_write(&self, key: &str, completion: crate::Result<WriteCompletion>) -> Result<()> {
+    async fn finish_write(
+        &self,
+        key: &str,
+        completion: crate::Result<WriteCompletion>,
+        outage_policy: OutagePolicy,
+    ) -> Result<()> {
         let completion = completion.map_err(to_metadata_error)?;
-        self.wait_for_mirror(completion.revision).await;
+        self.wait_for_write(completion.revision, outage_policy).await?;
         if completion.is_applied {
             return Ok(());
         }
@@ -134,7 +155,7 @@ impl MetadataStore for Store {
         let key = &*to_stored_key(key);
         let mirror = self.mirror_for(key).await.map_err(to_metadata_error)?;
         if let Some(unload) = plan_rebalance(mirror, key, &value).map_err(to_metadata_error)? {
-            let result = self.finish_write(key, self.writer.transact(unload).await).await;
+            let result = self.transact(key, unload).await;
             if result.is_err() {
                 // Danube retries a failed move at once.
                 sleep(RETRY_DELAY).await;
@@ -146,7 +167,7 @@ impl MetadataStore for Store {
         let value = serde_json::to_vec(&value)?;
         if let Some(assignment) = self.assignments.plan_assignment(key, &value) {
             // If this fails, the marker remains and its event is repeated.
-            return self.finish_write(key, self.writer.transact(assignment).await).await;
+            return self.transact(key, assignment).await;
         }
 
         let is_repeated_move =
@@ -154,8 +175,9 @@ impl MetadataStore for Store {
         if is_repeated_move {
             return Ok(());
         }
-        let completion = self.writer.write(key, Some(value), self.outage_policy(key)).await;
-        self.finish_write(key, completion).await
+        let outage_policy = self.outage_policy(key);
+        let completion = self.writer.write(key, Some(value), outage_policy).await;
+        self.finish_write(key, completion, outage_policy).await
     }
 
     async fn delete(&self, key: &str) -> Result<()> {
@@ -168,12 +190,11 @@ impl MetadataStore for Store {
         if let Some(failover) = self.assignments.plan_failover(key) {
             // If this fails, the assignment remains and the broker's expiry is repeated.
             let completion = self.writer.transact(failover).await.map_err(to_metadata_error)?;
-            self.wait_for_mirror(completion.revision).await;
-            return Ok(());
+            return self.wait_for_write(completion.revision, OutagePolicy::Fail).await;
         }
 
         let completion = self.writer.write(key, None, OutagePolicy::Wait).await;
-        self.finish_write(key, completion).await
+        self.finish_write(key, completion, OutagePolicy::Wait).await
     }
 
     async fn watch(&self, prefix: &str) -> Result<WatchStream> {
@@ -229,8 +250,13 @@ impl MetadataStore for Store {
                 revision = self.publish_renewal(key, revision).await;
             }
         }
-        self.wait_for_mirror(revision).await;
-        Ok(())
+        // A mirror that lags must neither fail nor hold up the renewals of a registration.
+        let outage_policy = if is_registration {
+            OutagePolicy::Defer
+        } else {
+            OutagePolicy::Fail
+        };
+        self.wait_for_write(revision, outage_policy).await
     }
 
     async fn get_bulk(&self, prefix: &str) -> Result<Vec<KeyValueVersion>> {

@@ -1,7 +1,6 @@
 //! A broker's store: the parts that its reads, writes and watches share. `operations.rs` implements Danube's trait.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -16,9 +15,6 @@ use super::writer::Writer;
 use crate::client::Client;
 use crate::error::{Error, Reason};
 use crate::mirror::Mirror;
-
-/// The maximum wait for the mirror to reach a revision. Usually no wait is needed.
-const MIRROR_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A Danube `MetadataStore` backed by danube-raft. Clones share the mirror and the connections.
 ///
@@ -132,10 +128,59 @@ impl Store {
         Ok(&self.mirror)
     }
 
-    /// Waits until the mirror has reached a revision. Logs a warning if it does not.
-    pub(super) async fn wait_for_mirror(&self, revision: u64) {
-        if let Err(error) = self.mirror.wait_for(revision, MIRROR_WAIT_TIMEOUT).await {
-            tracing::warn!("metadata reads may be stale until the mirror reaches revision {revision}: {error}");
+    /// Waits until the mirror has reached a revision, for as long as the nodes are down.
+    pub(super) async fn wait_for_mirror(&self, revision: u64) -> crate::Result<()> {
+        let catch_up = retry("update the metadata", is_outage, || self.mirror.wait(revision));
+        self.history.run_unless_stopped(catch_up).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use danube_core::metadata::{MetaOptions, MetadataStore as _};
+    use rmpv::Value;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::watch::tests::{listing, FakeNode};
+    use crate::wire::zmtp::tests::WAIT_LIMIT;
+
+    /// Applies every transaction at revision 5, and reports that the watches have reached `watch_revision`.
+    async fn serve(node: &mut FakeNode, watch_revision: u64) -> ! {
+        loop {
+            let request = node.next().await;
+            match &*request.op {
+                "range" => node.respond(request.id, listing("/a", 4)).await,
+                "watch_progress" => {
+                    let watch = request.arguments[0].as_u64().unwrap();
+                    node.send_progress(watch, watch_revision).await;
+                }
+                "txn" => {
+                    let written = Value::Array(vec![5.into(), 1.into(), Value::Nil]);
+                    let outputs = Value::Array(vec![written; 2]);
+                    node.respond(request.id, vec![true.into(), outputs]).await;
+                }
+                _ => {}
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn put_does_not_succeed_before_reads_reflect_it() {
+        let mut node = FakeNode::start().await;
+        let client = node.client();
+        let mut put = tokio::spawn(async move {
+            let store = Store::open_with_stop_handler(&client, drop).await.unwrap();
+            store.put("/topics/a", 1.into(), MetaOptions::None).await
+        });
+        for (watch_revision, limit, expected) in [(4, Duration::from_secs(7), false), (5, WAIT_LIMIT, true)] {
+            let is_completed = tokio::select! {
+                never = serve(&mut node, watch_revision) => never,
+                result = timeout(limit, &mut put) => result.map(|result| result.unwrap().unwrap()).is_ok(),
+            };
+            assert_eq!(is_completed, expected);
         }
     }
 }
