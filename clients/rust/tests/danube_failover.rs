@@ -166,7 +166,7 @@ async fn broker_handles_only_the_current_expiries_of_other_brokers() {
         let key = format!("/cluster/register/{broker_id}");
         let assignment = format!("/cluster/brokers/{broker_id}/default/t{broker_id}");
         client.put(&assignment, "null").await.unwrap();
-        client.put(&key, "null").await.unwrap();
+        client.put(&key, "null").keep_lease(false).await.unwrap();
         client.delete(&key).await.unwrap();
     }
     client.put("/cluster/register/2", "null").await.unwrap();

@@ -232,7 +232,9 @@ async fn default_stop_handler_exits_the_process() {
         .unwrap();
     let (mut stderr, mut log) = (BufReader::new(broker.stderr.take().unwrap()), String::new());
     stderr.read_line(&mut log).unwrap();
+    run(&cluster, "snapshot save backup.snap --endpoints ENDPOINTS");
     edit_data(&mut cluster, "rm -r 0");
+    cluster.recover(0, &["--from", "backup.snap"]);
     cluster.nodes[0].restart();
     stderr.read_to_string(&mut log).unwrap();
     assert_eq!(broker.wait().unwrap().code(), Some(STALE_BROKER_EXIT_CODE), "{log}");
