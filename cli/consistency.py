@@ -35,6 +35,13 @@ CopyConsistencyOption = Annotated[
 ]
 
 
+def suggest_stale_get(message: str) -> str:
+    """Adapt the error of a read that lacked a quorum to a command or page that cannot read stale data."""
+    from danube_raft.wire.client import STALE_READ_HINT
+
+    return message.replace(STALE_READ_HINT, "Without a quorum, `danube-raft get --consistency stale` still reads keys")
+
+
 @contextmanager
 def suggest_stale_option(result_name: str) -> Iterator[None]:
     """Name the option in the error of a linearizable read that lacked a quorum."""

@@ -43,6 +43,7 @@ from .commands import (
     user,
     watch,
 )
+from .consistency import suggest_stale_get
 from .diagnostics import doctor, top
 from .exit_codes import FAILED, INTERRUPTED, SUCCESS, USAGE, exit_code
 from .help_format import apply_help_format
@@ -206,7 +207,7 @@ def _run(arguments: list[str]) -> int:
         text = f"{code_name(type(error))}: {error.message}" if error.message else code_name(type(error))
         if isinstance(error, NoConnection) and not any(word.startswith("--data-dir") for word in arguments):
             text += "; to use other nodes, set --endpoints or DANUBE_RAFT_ENDPOINTS"
-        print_error(text)
+        print_error(suggest_stale_get(text))
         return exit_code(error)
     except KeyboardInterrupt:
         return INTERRUPTED

@@ -128,7 +128,11 @@ def _reject_encrypted_location(location: Location) -> None:
     """Raise typer.BadParameter if the location holds an encrypted backup."""
     # A directory may be writable but not readable.
     with suppress(DanubeRaftError):
-        if name := find_encrypted_backup(location.list_files()):
+        # The listing of all names needs more permissions in a bucket, so it comes last.
+        name = find_encrypted_backup(location.list_files()) or next(
+            (name for name in location.list_names() if name.endswith(SUFFIX + ENCRYPTED_SUFFIX)), None
+        )
+        if name:
             raise typer.BadParameter(
                 f"{location.address()} holds encrypted backups, such as {name}, but without a recipient this snapshot "
                 "is not encrypted: pass --recipients-file or --recipient, or save it elsewhere"

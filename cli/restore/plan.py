@@ -180,7 +180,8 @@ def build_plan(
 def _is_omitted(skipped_change: KeyRestore) -> bool:
     """Whether the cluster lacks the key's value in the source, or will lose a permanent key when a lease ends."""
     _, target, current = skipped_change
-    if target is None:
+    if target is None or target.is_user_copy:
+        # The store removes its copies of user records itself.
         return False
     return current is None or current.value != target.value or bool(current.lease and not target.lease)
 

@@ -53,7 +53,7 @@ def preview_delete(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
     if key_count > MAX_DELETED_KEYS:
         raise InvalidArgument(
             f"the folder has {key_count:,} keys, and the web UI deletes at most {MAX_DELETED_KEYS:,} at once. Delete "
-            f"its subfolders, or run `danube-raft delete --prefix {shell_quote(scope.prefix)}`"
+            f"its subfolders, or run `danube-raft delete --prefix --in-steps {shell_quote(scope.prefix)}`"
         )
 
     records = chain.from_iterable(store.pages(scope.prefix, revision=revision, keys_only=True))

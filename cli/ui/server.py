@@ -24,6 +24,7 @@ from urllib.parse import parse_qsl, urlsplit
 from danube_raft.errors import DanubeRaftError, InvalidArgument, PortInUse, code_name
 from danube_raft.wire.limits import MAX_REQUEST_BYTES
 
+from ..consistency import suggest_stale_get
 from ..json_text import parse_input_json
 from .api import UiApi
 from .dump_file import FILE_TOO_LARGE_MESSAGE, MAX_FILE_BYTES
@@ -145,7 +146,8 @@ class _RequestHandler(BaseHTTPRequestHandler):
         try:
             response = handler(_parse_body(payload) if isinstance(payload, bytes) else payload)
         except DanubeRaftError as error:
-            self._send_json(HTTPStatus.CONFLICT, {"error": error.message, "kind": code_name(type(error))})
+            message = suggest_stale_get(error.message)
+            self._send_json(HTTPStatus.CONFLICT, {"error": message, "kind": code_name(type(error))})
         else:
             self._send_json(HTTPStatus.OK, response)
 
@@ -156,7 +158,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
             for revision, batch in self.server.api.changes(query, self.headers.get("Last-Event-ID", "")):
                 self.wfile.write(f"id: {revision}\ndata: {json.dumps(batch)}\n\n".encode())
         except DanubeRaftError as error:
-            self.wfile.write(f"data: {json.dumps({'error': error.message})}\n\n".encode())
+            self.wfile.write(f"data: {json.dumps({'error': suggest_stale_get(error.message)})}\n\n".encode())
 
     def _send_json(self, status: HTTPStatus, value: Any) -> None:
         self._send(status, "application/json", json.dumps(value, separators=(",", ":")).encode())

@@ -91,7 +91,7 @@ LARGE_REQUEST_BELOW_LEVEL = "large request"
 SESSION = "session"
 LINEARIZABLE = "linearizable"
 STALE = "stale"
-STALE_READ_HINT = 'Without a quorum, only the consistency level "stale" works, and it may miss acknowledged writes'
+STALE_READ_HINT = 'Without a quorum, the consistency level "stale" still works, but may miss acknowledged writes'
 """The last sentence of the error of a read that has lacked a leader."""
 
 PUT_EVENT: Final = 0

@@ -254,10 +254,11 @@ def test_plaintext_in_encrypted_prefix_is_rejected(s3, run, capfd, endpoints, ke
     assert s3.names("series") == names
 
 
-def test_plaintext_needs_a_plain_name_and_directory(run, endpoints, tmp_path):
+@pytest.mark.parametrize("name", [backup_name(1, 0, is_encrypted=True), "monday.snap.age"])
+def test_plaintext_needs_a_plain_name_and_directory(run, endpoints, tmp_path, name):
     (directory := tmp_path / "series").mkdir()
     assert "ends in .age" in run("snapshot", "save", directory / "backup.snap.age", *endpoints, code=2)
-    (encrypted := directory / backup_name(1, 0, is_encrypted=True)).touch()
+    (encrypted := directory / name).touch()
     (link := tmp_path / "link.snap").symlink_to(encrypted)
     for target in (directory, directory / "named.snap", link):
         assert "holds encrypted backups" in run("snapshot", "save", target, *endpoints, code=2)

@@ -105,6 +105,7 @@ def test_without_quorum_reads_name_stale_and_diagnosis_works(cluster):
         assert (failed.returncode, failed.stdout) == (4, "")
         assert "pass --consistency stale" in failed.stderr
         assert run_cli(node, *command, "--consistency", "stale").returncode == 0
+    assert "`danube-raft get --consistency stale`" in run_cli(node, "auth", "status", "--timeout", "1s").stderr
     for command in (["members"], ["node", "status"]):
         assert node.endpoint in run_cli(node, *command).stdout
     assert "quorum" in run_cli(node, "doctor").stdout

@@ -251,6 +251,7 @@ def test_restore_tells_a_users_copy_from_an_applications_key(run, request, tmp_p
     for source in (("--revision", revision), ("--from", backup)):
         store.delete("/users/own")
         result = run("restore", "/users/", *source, "-y", "-o", "json", "--endpoints", endpoint)
+        assert result.code == 0
         assert (result.json["skipped"], list(read_state(store, "/users/"))) == (
             {"user": ["/users/real"]},
             ["/users/own"],

@@ -291,7 +291,7 @@ def test_delete_names_its_limits_and_an_uncertain_outcome(api, store, monkeypatc
     with pytest.raises(Uncertain, match=f"may have been deleted.*--revision {store.revision()} --only-missing"):
         delete(api, "/f/")
     monkeypatch.setattr(folder_delete, "MAX_DELETED_KEYS", 2)
-    with pytest.raises(InvalidArgument, match=r"has 3 keys.*delete --prefix /f/"):
+    with pytest.raises(InvalidArgument, match=r"has 3 keys.*delete --prefix --in-steps /f/"):
         api.preview_delete({"prefix": "/f/"})
 
 

@@ -12,7 +12,7 @@ use crate::error::{Error, Reason};
 
 /// The nodes' errors end with the same sentence, except in release 0.11.0.
 const STALE_READ_HINT: &str =
-    "Without a quorum, only the consistency level \"stale\" works, and it may miss acknowledged writes";
+    "Without a quorum, the consistency level \"stale\" still works, but may miss acknowledged writes";
 
 /// Builds the error for a request that has sent no attempt within `timeout`.
 pub(super) fn build_unsent_error(
