@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
 """Patches a checkout of Danube, so that its brokers can keep their metadata in danube-raft.
 
-Each patch is a directory with an `edits.toml`, which has one table per path in the checkout. A table either names a
-file to `copy` there, or has the `sha256` of Danube's file and a list of `edits`. An edit inserts `text` at the position
-`at`, and deletes up to the position `to`. Positions are `[line, column]` in the original, counted from 1, so no line of
-Danube is quoted. Checksums and positions ignore the difference between CRLF and LF.
+`edits.toml` has one table per path in the checkout. A table either names a file to `copy` there, or has the `sha256` of
+Danube's file and a list of `edits`. An edit inserts `text` at the position `at`, and deletes up to the position `to`.
+Positions are `[line, column]` in the original, counted from 1, so no line of Danube is quoted. Checksums and positions
+ignore the difference between CRLF and LF.
 
 The Rust client is copied into the checkout, where Danube's Dockerfile finds it. A journal in the checkout keeps the
 originals, and the checksums of what this command wrote. Every run starts from the originals, and overwrites only those
@@ -28,8 +28,8 @@ from pathlib import Path
 from typing import NotRequired, TypedDict
 
 DANUBE_VERSION = "0.15.1"
-PATCHES = Path(__file__).resolve().parent
-CLIENT = PATCHES.parents[1] / "clients/rust"
+PATCH_DIR = Path(__file__).resolve().parent
+CLIENT = PATCH_DIR.parents[1] / "clients/rust"
 JOURNAL = ".danube-raft-patch.json"
 BROKER_MANIFEST = "danube-broker/Cargo.toml"
 INVALID_MANIFEST = "The patch was interrupted. Run danube-raft's contrib/danube/patch.py again.\n"
@@ -61,7 +61,7 @@ class JournalEntry(TypedDict):
 
 
 class CheckoutError(Exception):
-    """The patches do not fit the checkout."""
+    """The patch does not fit the checkout."""
 
 
 def checksum(content: str | None) -> str | None:
@@ -83,10 +83,9 @@ def apply_edits(original: str, edits: list[Edit]) -> str:
     return text.replace("\n", "\r\n") if "\r\n" in original else text
 
 
-def load_patch(name: str) -> dict[str, FilePatch]:
-    """Return the tables of a patch, with each `copy` relative to `PATCHES`."""
-    patch: dict[str, FilePatch] = tomllib.loads((PATCHES / name / "edits.toml").read_text("utf-8"))
-    return {path: {"copy": f"{name}/{file['copy']}"} if "copy" in file else file for path, file in patch.items()}
+def load_patch() -> dict[str, FilePatch]:
+    """Return the tables of `edits.toml`. Each `copy` is relative to `PATCH_DIR`."""
+    return tomllib.loads((PATCH_DIR / "edits.toml").read_text("utf-8"))
 
 
 def client_files() -> Files:
@@ -140,10 +139,6 @@ class Checkout:
         content, entry = self.read(path), self.journal.get(path)
         return entry["original"] if entry and checksum(content) in entry["written"] else content
 
-    def has_patch(self, patch: dict[str, FilePatch]) -> bool:
-        edited = (path for path, file in patch.items() if "edits" in file and path in self.journal)
-        return any(checksum(self.read(path)) != checksum(self.journal[path]["original"]) for path in edited)
-
     def plan(self, patch: dict[str, FilePatch]) -> Files:
         """Return the patched files, and the originals of the files that only an earlier run needed."""
         files = client_files()
@@ -156,7 +151,7 @@ class Checkout:
             raise CheckoutError("\n  ".join([f"{self.explain_mismatch()}. These files differ:", *differing]))
         for path, file in patch.items():
             if "copy" in file:
-                files[path] = (PATCHES / file["copy"]).read_text("utf-8")
+                files[path] = (PATCH_DIR / file["copy"]).read_text("utf-8")
             else:
                 files[path] = apply_edits(self.read_original(path) or "", file["edits"])
         return {path: self.read_original(path) for path in self.journal} | files
@@ -212,17 +207,13 @@ def main() -> None:
     """Patch the checkout that the command line names."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("checkout", type=Path, help=f"a directory with the source of Danube {DANUBE_VERSION}")
-    parser.add_argument("--storage", action="store_true", help="also patch the message storage; later runs keep it")
     arguments = parser.parse_args()
     try:
-        patch = load_patch("metadata")
-        storage = load_patch("storage")
         with lock_checkout(arguments.checkout) as checkout:
-            has_storage = arguments.storage or checkout.has_patch(storage)
-            count = checkout.update(checkout.plan(patch | storage if has_storage else patch))
+            count = checkout.update(checkout.plan(load_patch()))
     except (CheckoutError, OSError, KeyboardInterrupt) as error:
         sys.exit(f"error: cannot patch {arguments.checkout}: {str(error) or 'interrupted'}")
-    print(f"patched {checkout.root} {'with' if has_storage else 'without'} the storage patch; files changed: {count}")
+    print(f"patched {checkout.root}; files changed: {count}")
 
 
 if __name__ == "__main__":

@@ -35,7 +35,7 @@ def end_position(text):
 
 
 class Workspace:
-    """A checkout, a release of the patches, and the files that each patch must produce."""
+    """A checkout, a release of the patch, and the files that it must produce."""
 
     def __init__(self, directory, monkeypatch, seed=0):
         self.random, self.monkeypatch = random.Random(seed), monkeypatch
@@ -48,25 +48,26 @@ class Workspace:
         }
         self.originals = {path: "".join(tokens).replace("\n", self.newline) for path, tokens in self.tokens.items()}
         write_tree(self.root, self.originals)
-        monkeypatch.setattr(patch, "PATCHES", self.release)
+        monkeypatch.setattr(patch, "PATCH_DIR", self.release)
         monkeypatch.setattr(patch, "CLIENT", self.release / "client")
         self.generate_release()
 
     def generate_release(self):
         module, code = f"{self.random.randrange(3)}.rs", f"// {self.random.random()}\n"
         files = {"client/Cargo.toml": "", f"client/src/{module}": code}
-        self.results = {name: {f"{name}/{module}": code} for name in PATHS}
-        self.results["metadata"] |= {
+        self.results = {
             "danube-raft-client/Cargo.toml": "\n[lib]\ntest = false\ndoctest = false\n",
             f"danube-raft-client/src/{module}": code,
         }
+        tables = []
         for name, (first, *others) in PATHS.items():
-            tables = [self.generate_table(name, path) for path in (first, self.random.choice(others))]
-            files[f"{name}/edits.toml"] = "".join(tables) + f'["{name}/{module}"]\ncopy = "new.rs"\n'
-            files[f"{name}/new.rs"] = code
+            tables += [self.generate_table(path) for path in (first, self.random.choice(others))]
+            tables.append(f'["{name}/{module}"]\ncopy = "{name}/new.rs"\n')
+            files[f"{name}/new.rs"] = self.results[f"{name}/{module}"] = code
+        files["edits.toml"] = "".join(tables)
         write_tree(self.release, {path: text.replace("\n", self.newline) for path, text in files.items()})
 
-    def generate_table(self, name, path):
+    def generate_table(self, path):
         original, result, edits = "", "", []
         for token in self.tokens[path]:
             kind = self.random.choice(["keep", "keep", "insert", "replace", "delete"]) if original else "insert"
@@ -80,17 +81,17 @@ class Workspace:
                 fields.append(f"to = {end_position(original)}")
             if kind != "keep":
                 edits.append("{" + ", ".join(fields) + "}")
-        self.results[name][path] = result.replace("\n", self.newline)
+        self.results[path] = result.replace("\n", self.newline)
         return f'["{path}"]\nsha256 = "{hashlib.sha256(original.encode()).hexdigest()}"\nedits = [{", ".join(edits)}]\n'
 
     def read_files(self):
         files = (path for path in self.root.rglob("*") if path.is_file())
         return {str(path.relative_to(self.root)): path.read_bytes().decode() for path in files}
 
-    def assert_patched(self, has_storage):
+    def assert_patched(self):
         files = self.read_files()
         del files[patch.JOURNAL]
-        assert files == self.originals | self.results["metadata"] | (self.results["storage"] if has_storage else {})
+        assert files == self.originals | self.results
 
     def run(self, *options, hook=lambda: None):
         """Return the command's error message, if any. `hook` runs before and after each rename."""
@@ -109,7 +110,7 @@ class Workspace:
                 return error.code
         return None
 
-    def run_with_fault(self, options):
+    def run_with_fault(self):
         """Return the error message, and the files as SIGKILL would have left them at each step."""
         steps, failing_step, states = count(), self.random.randrange(24), []
 
@@ -118,7 +119,7 @@ class Workspace:
             if next(steps) == failing_step:
                 raise self.random.choice([KeyboardInterrupt(), OSError(errno.ENOSPC, "disk full")])
 
-        return self.run(*options, hook=hook), states
+        return self.run(hook=hook), states
 
 
 @pytest.fixture
@@ -133,28 +134,25 @@ def source_files(files):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", series(12, long=300))
 def test_upgrades_faults_and_kills_match_the_model(tmp_path, monkeypatch, seed):
-    workspace, has_storage = Workspace(tmp_path, monkeypatch, seed), False
+    workspace = Workspace(tmp_path, monkeypatch, seed)
     for _ in range(5):
         if workspace.random.random() < 0.2:
             write_tree(workspace.root, workspace.read_files() | workspace.originals)  # as `git restore .` does
-            has_storage = False
         if workspace.random.random() < 0.7:
             workspace.generate_release()
-        options = ["--storage"] if workspace.random.random() < 0.3 else []
-        has_storage |= bool(options)
         initial, all_states = workspace.read_files(), []
         for _ in range(workspace.random.randrange(3)):
             before = source_files(workspace.read_files())
-            error, states = workspace.run_with_fault(options)
+            error, states = workspace.run_with_fault()
             if error:
                 assert source_files(workspace.read_files()) == before
             else:
-                workspace.assert_patched(has_storage)
+                workspace.assert_patched()
             all_states += states
             if states and workspace.random.random() < 0.7:
                 write_tree(workspace.root, workspace.random.choice(states))
-        assert workspace.run(*options) is None
-        workspace.assert_patched(has_storage)
+        assert workspace.run() is None
+        workspace.assert_patched()
         complete = [source_files(initial), source_files(workspace.read_files())]
         assert all(source_files(state) in complete or "interrupted" in state[MANIFEST] for state in all_states)
         assert workspace.run(hook=lambda: pytest.fail("a repeated run wrote a file")) is None
@@ -171,29 +169,31 @@ def test_upgrades_faults_and_kills_match_the_model(tmp_path, monkeypatch, seed):
 )
 def test_other_source_is_named_and_left_unchanged(workspace, changes, cause):
     write_tree(workspace.root, workspace.originals | changes)
-    message, *paths = workspace.run("--storage").split("\n  ")
+    message, *paths = workspace.run().split("\n  ")
     assert cause in message
     assert paths == sorted(changes)
     assert workspace.read_files() == workspace.originals | changes
 
 
-@pytest.mark.parametrize("options", [[], ["--storage"]])
 @pytest.mark.parametrize("path", [MANIFEST, "wal/a.rs", "danube-raft-client/Cargo.toml", patch.JOURNAL])
-def test_upgrade_never_overwrites_a_later_edit(workspace, path, options):
-    workspace.run("--storage")
+def test_upgrade_never_overwrites_a_later_edit(workspace, path):
+    workspace.run()
     (workspace.root / path).write_text("mine")
     before = workspace.read_files()
     workspace.generate_release()
-    assert path in workspace.run(*options)
+    assert path in workspace.run()
     assert workspace.read_files() == before
 
 
-def test_storage_files_may_differ_without_the_storage_patch(workspace):
-    workspace.originals["wal/a.rs"] = "mine"
-    write_tree(workspace.root, workspace.originals)
+def test_storage_option_is_a_usage_error(workspace):
+    assert workspace.run("--storage") == 2
+    assert workspace.read_files() == workspace.originals
+
+
+def test_patched_file_keeps_its_mode(workspace):
     (workspace.root / MANIFEST).chmod(0o640)
     assert workspace.run() is None
-    workspace.assert_patched(has_storage=False)
+    workspace.assert_patched()
     assert (workspace.root / MANIFEST).stat().st_mode & 0o777 == 0o640
 
 
@@ -215,15 +215,12 @@ def test_command_needs_only_the_standard_library(tmp_path):
     assert "not a checkout of Danube" in result.stderr
 
 
-def test_shipped_patches_are_disjoint_and_well_formed():
-    tables = [
-        item for path in patch.PATCHES.glob("*/edits.toml") for item in patch.load_patch(path.parent.name).items()
-    ]
-    assert len(dict(tables)) == len(tables)
-    assert MANIFEST in dict(tables)
-    for _, file in tables:
+def test_shipped_patch_is_well_formed_and_includes_the_storage():
+    tables = patch.load_patch()
+    assert {MANIFEST, "danube-persistent-storage/src/resume.rs"} <= tables.keys()
+    for file in tables.values():
         if "copy" in file:
-            assert (patch.PATCHES / file["copy"]).is_file()
+            assert (patch.PATCH_DIR / file["copy"]).is_file()
         else:
             assert len(file["sha256"]) == 64
             assert all(edit.keys() <= {"at", "to", "text"} for edit in file["edits"])
