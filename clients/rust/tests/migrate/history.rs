@@ -14,11 +14,14 @@ pub struct State {
 }
 
 /// The keys that a migration must omit, although they have no TTL.
-const CURSORS: [&str; 2] = [
+const OMITTED: [&str; 5] = [
     "/topics/default/a/subscriptions/s/cursor",
     "/topics/default/cursor/subscriptions/cursor/cursor",
+    "/danube/storage/topics/default/a/state",
+    "danube/storage/topics/default/a/segments/cur",
+    "/storage/topics/default/a/segments/0",
 ];
-const KEYS: [&str; 9] = [
+const KEYS: [&str; 11] = [
     "/topics/default/cursor",
     "/topics/default/a/subscriptions/cursor",
     "/topics/default/a/subscriptions/s",
@@ -26,18 +29,33 @@ const KEYS: [&str; 9] = [
     "/cluster/register/1",
     "/cluster/brokers/1/default/a",
     "/auth/roles/r\u{f4}le \"1\"",
-    "/danube/storage/topics/default/a/state",
-    "danube/storage/topics/default/a/state",
+    "/topics/default/a/delivery",
+    "/namespaces/storage/topics/storage/state",
+    "/danube/key",
+    "danube/key",
 ];
+
+pub fn subscription(name: &str) -> Value {
+    json!({"subscription_name": name, "subscription_type": 0})
+}
 
 impl State {
     /// Returns the keys and counters that danube-raft must hold after a migration.
     pub fn expected_after_migration(&self) -> BTreeMap<String, Value> {
-        let is_copied = |key: &str, ttl_ms: &Option<u64>| ttl_ms.is_none() && !CURSORS.contains(&key);
+        let is_copied = |key: &str, ttl_ms: &Option<u64>| ttl_ms.is_none() && !OMITTED.contains(&key);
         let records = self.records.iter().filter(|(key, (_, ttl_ms))| is_copied(key, ttl_ms));
         let counters = self.counters.iter();
+        let value = |key: &str| self.records.get(key).map_or(&Value::Null, |(value, _)| value);
+        let subscriptions = ["s", "k", "cursor"].map(|name| format!("/topics/default/a/subscriptions/{name}"));
+        let cursors = subscriptions
+            .into_iter()
+            .filter(|key| {
+                value("/topics/default/a/delivery") == "Reliable" && value(key)["subscription_name"].is_string()
+            })
+            .map(|key| (format!("{key}/cursor"), json!(1_u64 << 62)));
         records
             .map(|(key, (value, _))| (key.clone(), value.clone()))
+            .chain(cursors)
             .chain(counters.map(|(name, last)| (format!("/counters/{name}"), json!(last))))
             .collect()
     }
@@ -50,9 +68,11 @@ impl State {
 
     /// Applies a random command, and returns it in Danube's format.
     pub fn change(&mut self, rng: &mut Rng) -> Value {
-        let key = *rng.choice([&CURSORS[..], &KEYS].concat().iter()).unwrap();
+        let key = *rng.choice([&OMITTED[..], &KEYS].concat().iter()).unwrap();
         let values = [
             json!(null),
+            json!("Reliable"),
+            subscription("s"),
             json!(rng.u64(..)),
             json!("\u{1f30a}\n"),
             json!({"a": [0.5, rng.i8(..)]}),

@@ -3,6 +3,7 @@
 //! The invariant is that the tool exits with 0 only if the destination equals the brokers' final state, and that every
 //! failure leaves either running brokers or a file from which the tool can resume.
 
+mod backlog;
 mod brokers;
 mod history;
 #[cfg(target_os = "linux")]
@@ -15,9 +16,10 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use danube_raft_client::Client;
+use rustix::process::{kill_process, Pid, Signal};
 use serde_json::{json, Value};
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::{sleep, timeout};
 use tonic::transport::{Certificate, Identity};
@@ -58,6 +60,12 @@ impl Run {
             "expected {text:?}: {:?}",
             self.finish().await
         );
+    }
+
+    /// Writes to stdin, and closes it.
+    async fn answer(&mut self, text: &str) {
+        let mut stdin = self.child.stdin.take().unwrap();
+        stdin.write_all(text.as_bytes()).await.unwrap();
     }
 
     /// Waits for the tool to exit, and returns its error message if it fails.
@@ -138,6 +146,7 @@ impl Migration {
             .env_clear()
             .env("HOME", self.directory.path())
             .current_dir(self.directory.path())
+            .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .kill_on_drop(true);
@@ -237,12 +246,16 @@ async fn migration_matches_the_model_for_random_writes_and_interruptions() {
         for number in 0..rng.u32(..400) {
             state.put(&format!("/topics/bulk/{number}"), json!(number));
         }
+        state.put("/topics/default/a/delivery", json!("Reliable"));
+        state.put("/topics/default/a/subscriptions/s", history::subscription("s"));
         if seed % 4 == 0 {
             state = State::default();
         }
         let mut migration = Migration::new(Brokers::start(seed, state, None), &cluster);
         migration.brokers.group().changes_left = rng.usize(50..250);
-        let mut run = migration.run_to_prompt().await;
+        let mut run = migration.run(&[]);
+        run.answer("yes\n").await;
+        run.wait_for(PROMPT).await;
         if seed % 2 == 0 {
             migration.complete(run).await;
         } else {
@@ -315,6 +328,20 @@ async fn metadata_copy_is_not_imported_after_the_write_fence_lapses() {
     assert_eq!(contents(&cluster.client()).await, BTreeMap::new());
 
     migration.run(&[("--allow-stale", "")]).finish().await.unwrap();
+    migration.assert_migrated(&cluster.client()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn signals_at_the_prompt_do_not_lift_the_fence() {
+    let cluster = Cluster::start(1);
+    let mut migration = Migration::small(&cluster);
+    let mut run = migration.run_to_prompt().await;
+    let pid = Pid::from_raw(run.child.id().unwrap().try_into().unwrap()).unwrap();
+    for signal in [Signal::INT, Signal::TERM] {
+        kill_process(pid, signal).unwrap();
+        run.wait_for("Ignoring the signal").await;
+    }
+    migration.complete(run).await;
     migration.assert_migrated(&cluster.client()).await;
 }
 

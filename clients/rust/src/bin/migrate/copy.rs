@@ -9,7 +9,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
+use crate::subscription::reliable_subscriptions;
 use crate::wire::Record;
+
+/// A cursor beyond every offset. A patched broker rewinds it to the end of the messages that it finds on its disk.
+const END_CURSOR: u64 = 1 << 62;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -27,14 +31,20 @@ pub struct MetadataCopy {
 }
 
 impl MetadataCopy {
-    /// Omits registrations, which have a TTL, and cursors, which would stall a broker without the storage patch.
+    /// Omits registrations, which have a TTL, and starts each reliable subscription after the stored messages.
+    ///
+    /// A broker without the patch reuses offsets after a restart, so its cursors and its lists of segments can name old
+    /// messages in place of new ones. Without any cursor, a subscription would skip what is sent before it connects.
     pub fn new(records: BTreeMap<String, Record>, counters: BTreeMap<String, u64>) -> MetadataCopy {
+        let cursors = reliable_subscriptions(&records)
+            .into_iter()
+            .map(|subscription| (format!("{}/cursor", subscription.key), END_CURSOR.to_string()));
         let values = records
             .into_iter()
-            .filter(|(key, record)| record.ttl_ms.is_none() && !is_subscription_cursor(key))
+            .filter(|(key, record)| record.ttl_ms.is_none() && !holds_offsets(key))
             .map(|(key, record)| (key, record.value.to_string()));
         MetadataCopy {
-            values: values.collect(),
+            values: values.chain(cursors).collect(),
             counters,
             ..MetadataCopy::default()
         }
@@ -80,7 +90,13 @@ fn create_temporary_file(path: &Path) -> std::io::Result<(File, PathBuf)> {
     Ok((options.open(&temporary_path)?, temporary_path.into()))
 }
 
-fn is_subscription_cursor(key: &str) -> bool {
+/// Whether the key is a cursor, or storage metadata, whose prefix is a setting of the brokers.
+fn holds_offsets(key: &str) -> bool {
     let segments: Vec<&str> = key.split('/').collect();
-    matches!(segments[..], ["", "topics", _, _, "subscriptions", _, .., "cursor"])
+    matches!(
+        segments[..],
+        ["", "topics", _, _, "subscriptions", _, .., "cursor"]
+            | [.., "storage", "topics", _, _, "state"]
+            | [.., "storage", "topics", _, _, "segments", _]
+    )
 }

@@ -3,12 +3,13 @@
 //! Everything that can be checked is checked while the brokers still run, because the embedded store may be unable to
 //! restart. The destination is written only from the file, and only after the brokers have stopped.
 //!
-//! A run that loses its terminal before the fence exits, and leaves the brokers writable. After that it continues,
-//! because brokers that resume after a long fence delete stored messages.
+//! A run that is interrupted or loses its terminal before the fence exits, and leaves the brokers writable. After that
+//! it continues, because brokers that resume after a long fence delete stored messages.
 
 // These macros panic or block if the terminal is lost.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
+mod backlog;
 mod copy;
 mod destination;
 mod fence;
@@ -16,9 +17,11 @@ mod learner;
 mod output;
 mod progress;
 mod replica;
+mod subscription;
 mod transport;
 mod wire;
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -29,9 +32,10 @@ use anyhow::{anyhow, bail, ensure, Context as _, Result};
 use clap::Parser;
 use danube_raft_client::{Client, Consistency};
 use futures_util::future::join_all;
-use tokio::signal::unix::{signal, SignalKind};
+use tokio::signal::unix::{signal, Signal, SignalKind};
 use tokio::task::spawn_blocking;
 
+use crate::backlog::check_no_backlog;
 use crate::copy::MetadataCopy;
 use crate::destination::Destination;
 use crate::fence::Fence;
@@ -46,7 +50,8 @@ const PORT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Migrate the metadata of a running Danube cluster from its embedded store to danube-raft.
 ///
-/// The tool joins the brokers' Raft group as a learner, makes their metadata read-only, and saves a
+/// The tool joins the brokers' Raft group as a learner. If there are reliable subscriptions, it fails
+/// unless they report no unread messages and you enter "yes". It makes the metadata read-only, and saves a
 /// copy to a file. It then prompts you to stop the brokers, and imports the copy when all have stopped.
 /// Do not stop a broker before the prompt. If the file exists, the tool resumes with the import.
 /// If you lose the terminal, run the same command again: it follows a run that is still in progress.
@@ -145,9 +150,7 @@ async fn migrate(options: &Options, output: &mut Output) -> Result<()> {
     check_brokers_stopped(&copy, options).await?;
 
     output.print(&format!(
-        "Imported and verified {} key(s) and {} counter(s). Reset the brokers' message storage before you start the \
-         patched brokers, or consumers may receive old messages instead of new ones: see \
-         docs/build/danube-migration.md.",
+        "Imported and verified {} key(s) and {} counter(s). Start the patched brokers.",
         copy.values.len(),
         copy.counters.len()
     ));
@@ -176,15 +179,22 @@ async fn export_metadata(
     let read_state = |replica: &Replica| replica.is_caught_up.then(|| replica.state());
     let (records, counters) = learner.wait_for(time_limit, read_state).await?;
     destination.check_import(&MetadataCopy::new(records, counters)).await?;
+    check_no_backlog(&mut learner, time_limit, output).await?;
 
     let notice = "Making the metadata read-only. If you lose this terminal, run the same command again.";
     output.print_checked(notice, time_limit).await?;
-    // Tokio never removes the handler, so SIGHUP has no effect from here on.
-    drop(signal(SignalKind::hangup()).context("failed to handle SIGHUP")?);
+    // Tokio never removes a handler, so these signals cannot end the process from here on.
+    let handle = |kind| signal(kind).context("failed to handle a signal");
+    drop(handle(SignalKind::hangup())?);
+    let interrupts = [handle(SignalKind::interrupt())?, handle(SignalKind::terminate())?];
 
     let (fence, mut copy) = Fence::raise(&mut learner, &credentials, time_limit, output).await?;
     copy.admin_urls.extend(options.brokers.iter().cloned());
-    hold_fence(fence, &copy, &options.file, output).await?;
+    tokio::select! {
+        biased;
+        hold_result = hold_fence(fence, &copy, &options.file, output) => hold_result?,
+        never = report_interrupts(interrupts, output) => match never {},
+    }
     copy.is_final = true;
     save_copy(&copy, &options.file).await?;
     Ok(copy)
@@ -204,13 +214,20 @@ async fn hold_fence(fence: Fence, copy: &MetadataCopy, path: &Path, output: &Out
             save_result?;
             let file = path.display();
             output.print(&format!("The metadata is read-only, and saved in {file}. Stop all brokers now."));
-            output.print(
-                "Do not interrupt this tool: brokers that resume after a pause can delete their stored messages.",
-            );
             hold.await
         }
     };
     hold_result.map_err(|error| anyhow!("{error:#}, so {}", stale_copy_message(path)))
+}
+
+async fn report_interrupts([mut interrupt, mut terminate]: [Signal; 2], output: &Output) -> Infallible {
+    loop {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+        output.print("Ignoring the signal, because brokers that resume after a pause can delete their messages.");
+    }
 }
 
 async fn save_copy(copy: &MetadataCopy, path: &Path) -> Result<()> {

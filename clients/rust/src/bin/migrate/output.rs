@@ -1,7 +1,7 @@
 //! The tool's output, which goes to stdout and to the progress file.
 //!
 //! The fence must hold whatever happens to the terminal, so [`Output::print`] neither blocks nor fails. Stdout and the
-//! file each have a thread and a queue. A queue stays short, because it grows only when a broker stops or starts.
+//! file each have a thread and a queue. A queue is short, because it grows by a line per subscription or event.
 
 use std::fs::File;
 use std::io::{self, Write};
