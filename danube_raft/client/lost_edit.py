@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 IMMUTABLE_TYPES: Final = frozenset([str, bytes, int, float, bool, type(None)])
-MAX_COPIES: Final = 2
+MAX_COPIES: Final = 3
 """The edited copy need not be the latest, as in `record.value["ids"].append(record.value["next"])`."""
 LOST_EDIT_MESSAGE: Final = (
     "each access to `value` returns a new copy, and an edit of an earlier copy is lost. Assign the copy to a variable, "
