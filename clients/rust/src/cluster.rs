@@ -75,8 +75,15 @@ pub(crate) fn choose_cluster(session: &Session, endpoints: &Endpoints, statuses:
         ));
     }
 
-    endpoints.set_cluster_known(!statuses.is_empty());
-    let Some(first_status) = statuses.first() else {
+    // A client never leaves its cluster for an unrelated one, so a new client must not guess among several.
+    let must_guess = session.cluster_id() == 0
+        && usable_ids.is_empty()
+        && statuses
+            .iter()
+            .any(|status| status.cluster_id != statuses[0].cluster_id);
+    let first_status = statuses.first().filter(|_| !must_guess);
+    endpoints.set_cluster_known(first_status.is_some());
+    let Some(first_status) = first_status else {
         return Ok(());
     };
     if let Some(cluster_id) = usable_ids.first() {
@@ -187,6 +194,17 @@ mod tests {
             discover(&session, &endpoints, &[other_status, (1, CLUSTER_ID, true, 7)]).unwrap();
             assert_eq!(session.seen_revision(), Some((CLUSTER_ID, 7)));
             assert_eq!(endpoints.preferred_index(), 1);
+        }
+    }
+
+    #[test]
+    fn new_client_chooses_neither_of_two_clusters_without_leaders() {
+        let (session, endpoints) = (Session::new(), parse("a:1,b:1"));
+        for (has_leader, seen_revision) in [(false, None), (true, Some((CLUSTER_ID, 5)))] {
+            let statuses = [(0, OTHER_CLUSTER_ID, false, 1), (1, CLUSTER_ID, has_leader, 5)];
+            discover(&session, &endpoints, &statuses).unwrap();
+            assert_eq!(session.seen_revision(), seen_revision);
+            assert_eq!(endpoints.is_cluster_known(), has_leader);
         }
     }
 

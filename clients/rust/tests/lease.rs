@@ -194,6 +194,15 @@ async fn ordinary_key_in_the_queue_fails_a_lock_and_its_holder() {
     // The failed waiters leave the queue.
     store.delete("/orders/1001").await.unwrap();
     drop(store.lock("/orders").wait(WAIT_LIMIT).await.unwrap());
+
+    // The nodes reject a lock whose name has this many keys under it.
+    let mut puts = tokio::task::JoinSet::new();
+    for number in 1001..=2001 {
+        let store = store.clone();
+        puts.spawn(async move { store.put(&format!("/orders/{number}"), "1").await.unwrap() });
+    }
+    puts.join_all().await;
+    assert_names_the_key(store.lock("/orders").await.unwrap_err());
 }
 
 #[tokio::test]

@@ -59,6 +59,13 @@ EXCEPTIONS = {
         "tests/process/test_req_client.py::test_connection_that_ended_while_idle": "it takes any cluster as recovered",
         _TUTORIAL_TEST: "it forbids the table of authors in the preview of `restore`",
     },
+    ("0.11.0", "rust"): {
+        "lease::lock_timeout_names_the_key_that_blocks_it": "it waits for an ordinary key",
+        "lease::lock_passes_to_waiters_in_fifo_order": "its put takes a key from its lease",
+        "danube_failover::broker_handles_only_the_current_expiries_of_other_brokers": "its put drops a TTL",
+        "danube_history::new_cluster_on_the_same_endpoint_stops_brokers": "its brokers would restart on an empty store",
+        "danube_history::default_stop_handler_exits_the_process": "its broker would restart on an empty store",
+    },
 }
 """By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,
 or the path of a Python file."""

@@ -226,6 +226,11 @@ impl LockOptions {
                         }
                     }
                 }
+                Err(error) if error.reason() == Some(Reason::InvalidArgument) => {
+                    // The name may have too many keys under it, as a prefix with data has.
+                    let key = self.find_ordinary_key(client, u64::MAX).await.ok().flatten();
+                    return Err(key.map_or(error, |key| ordinary_key_error(&self.name, &key)));
+                }
                 Err(error) if is_last_poll || !error.is_transient() => return Err(error),
                 Err(_) => {
                     sleep(backoff).await;
