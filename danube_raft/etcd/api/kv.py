@@ -42,7 +42,7 @@ from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, STALE, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.declarations import Operation, ResultT
-from danube_raft.wire.key_operations import EMPTY_RANGE_READ, CompactOp, DeleteOp, GetOp, PutOp, RangeOp
+from danube_raft.wire.key_operations import EMPTY_RANGE_READ, CompactOp, DeleteOp, DeletePrefixOp, GetOp, PutOp, RangeOp
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES
 from danube_raft.wire.records import CREATE_REVISION, KEY, MOD_REVISION, RECORD_FIELDS, VALUE, WireRecord
 from danube_raft.wire.transactions import DeleteRangeStep, PutStep, RangeStep, ReadTxnOp, TxnOp
@@ -376,17 +376,15 @@ def delete_range_step(request: Any) -> DeleteRangeStep:
     return DeleteRangeStep(start=start, end=end, prev=request.prev_kv)
 
 
-def _run_as_single_step_txn(
-    step: Operation[ResultT], timeout_ms: int | None = None
-) -> Generator[NodeRequest, WireReply, tuple[ResultT, WireReply]]:
+def _run_as_single_step_txn(step: Operation[ResultT]) -> Generator[NodeRequest, WireReply, tuple[ResultT, WireReply]]:
     """Run a step as an unconditional transaction. Returns the step's result and the reply."""
-    reply = yield NodeRequest(TxnOp(compare=(), then=(step.to_step(),)), timeout_ms=timeout_ms)
+    reply = yield NodeRequest(TxnOp(compare=(), then=(step.to_step(),)))
     (step_result,) = TxnOp.read_result(reply[REPLY_RESULT:]).step_results or ()
     return step.read_result(step_result), reply
 
 
 def delete(request: Any) -> Procedure:
-    """Serve DeleteRange. As in etcd, it takes one revision however many keys it deletes."""
+    """Serve DeleteRange. A prefix may have millions of keys, which the node deletes in several revisions."""
     check_key(request.key)
 
     response = messages.DeleteRangeResponse()
@@ -396,23 +394,24 @@ def delete(request: Any) -> Procedure:
         response.deleted = key_result.removed_count
         if key_result.previous is not None:
             fill_key_value(response.prev_kvs.add(), key_result.previous)
-    elif not request.prev_kv:
-        # Without a quorum, this read fails promptly. A delete of millions of keys may take longer even with a quorum.
+    elif not request.prev_kv and _is_prefix_range(request):
+        # Without a quorum, this read fails promptly. The delete itself may take minutes.
         yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE)
-        result, reply = yield from _run_as_single_step_txn(delete_range_step(request), WAIT_UNTIL_CLIENT_DEADLINE)
-        response.deleted = result.removed_count
+        delete_op = DeletePrefixOp(prefix=request.key, in_steps=True)
+        reply = yield NodeRequest(delete_op, timeout_ms=WAIT_UNTIL_CLIENT_DEADLINE)
+        response.deleted = DeletePrefixOp.read_result(reply[REPLY_RESULT:]).removed_count
     else:
-        return (yield from _delete_range_with_previous(request))
+        return (yield from _delete_range(request))
     return with_header(response, reply)
 
 
-def _delete_range_with_previous(request: Any) -> Procedure:
+def _delete_range(request: Any) -> Procedure:
     step = delete_range_step(request)
     yield from take_turn_for_write((step,))
     try:
         result, reply = yield from _run_as_single_step_txn(step)
     except EtcdError as error:
-        if error.code != RequestTooLarge.code:
+        if error.code != RequestTooLarge.code or not request.prev_kv:
             raise
         return (yield from _delete_large_range(request))
 

@@ -14,7 +14,6 @@ from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.wire.watch_operations import WatchPollOp
 from tests.etcd.api.fake_link import FakeLink, FakeNodeCall, call_with_watches, record, reply
 from tests.etcd.api.gateway import fetch, post_json
-from tests.etcd.api.single_servers import running_node
 from tests.support.etcd.http2_client import REQUEST, Client
 from tests.support.nodes.real_node import until
 
@@ -83,15 +82,6 @@ def test_invalid_unicode_is_rejected_in_any_name_or_value(address, text):
             # A stream has sent its status before it reads the request.
             assert status == 400 or json.loads(response)["error"]["http_code"] == 400, (path, body)
             assert "invalid UTF-8 or an unpaired surrogate" in response, (path, body)
-
-
-@pytest.mark.process
-def test_prefix_delete_above_delete_max_keys_takes_one_revision(tmp_path):
-    with running_node(tmp_path, delete_max_keys=2) as (_, address):
-        for number in range(9):
-            written = post_json(address, "kv/put", key=base64.b64encode(b"a%d" % number).decode())
-        response = post_json(address, "kv/deleterange", key="YQ==", range_end="Yg==")
-    assert (response["deleted"], int(response["header"]["revision"])) == ("9", int(written["header"]["revision"]) + 1)
 
 
 @pytest.mark.process
