@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -22,7 +22,6 @@ from danube_raft.backup.catalog import (
     ENCRYPTED_SUFFIX,
     backup_name,
     find_backups,
-    find_encrypted_backup,
     unfinished_name,
 )
 from danube_raft.backup.encryption import AgeKey
@@ -129,14 +128,16 @@ def _reject_encrypted_location(location: Location) -> None:
     # A directory may be writable but not readable.
     with suppress(DanubeRaftError):
         # The listing of all names needs more permissions in a bucket, so it comes last.
-        name = find_encrypted_backup(location.list_files()) or next(
-            (name for name in location.list_names() if name.endswith(SUFFIX + ENCRYPTED_SUFFIX)), None
-        )
-        if name:
+        name = _find_encrypted_name(file.name for file in location.list_files())
+        if name := name or _find_encrypted_name(location.list_names()):
             raise typer.BadParameter(
                 f"{location.address()} holds encrypted backups, such as {name}, but without a recipient this snapshot "
                 "is not encrypted: pass --recipients-file or --recipient, or save it elsewhere"
             )
+
+
+def _find_encrypted_name(names: Iterable[str]) -> str | None:
+    return next((name for name in names if name.endswith(SUFFIX + ENCRYPTED_SUFFIX)), None)
 
 
 def _open_backup_location(target: str) -> tuple[BackupDirectory | S3Prefix | None, str]:

@@ -77,11 +77,6 @@ def find_backups(files: Iterable[StoredFile], now: float, cluster_id: int | None
     return sorted(backups, key=lambda backup: (not backup.is_future_dated, backup.started_at, backup.name))
 
 
-def find_encrypted_backup(files: Iterable[StoredFile], cluster_id: int | None = None) -> str | None:
-    """Return the name of an encrypted backup of one cluster or of any cluster, if there is one."""
-    return next((backup.name for backup in find_backups(files, 0, cluster_id) if backup.is_encrypted), None)
-
-
 def find_expired_names(
     files: Sequence[StoredFile], now: float, cluster_id: int, new_name: str, keep_count: int
 ) -> list[str]:

@@ -80,6 +80,9 @@ def test_node_without_recipients_adds_nothing_to_encrypted_backups(tmp_path):
     assert "has no backup_recipients_file" in node._view.backup["backup_error"]
     encrypted.unlink()
     assert Node(str(directory), keep_count=1).back_up()
+    # An operator saves one encrypted backup among the plain ones.
+    encrypted.touch()
+    assert Node(str(directory), keep_count=1).back_up()
 
 
 @pytest.mark.parametrize("seed", series(10, long=500))

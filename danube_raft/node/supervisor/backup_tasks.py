@@ -19,7 +19,7 @@ from collections.abc import Collection
 from contextlib import closing
 from pathlib import Path
 
-from danube_raft.backup.catalog import BackupFile, backup_name, find_backups, find_encrypted_backup, unfinished_name
+from danube_raft.backup.catalog import BackupFile, backup_name, find_backups, unfinished_name
 from danube_raft.backup.encryption import AgeKey, read_recipients
 from danube_raft.backup.location import ProgressCallback
 from danube_raft.backup.retention import delete_expired_files
@@ -95,10 +95,14 @@ class BackupTasks:
         return name, self._location.address(name), *checksum
 
     def _reject_encrypted_location(self, cluster_id: int) -> None:
-        """Keep a node that lacks the setting from publishing the data that the other nodes encrypt."""
-        if name := find_encrypted_backup(self._location.list_files(), cluster_id):
+        """Keep a node that lacks the setting from publishing the data that the other nodes encrypt.
+
+        One encrypted backup among plain ones, as an operator may save, must not stop the schedule.
+        """
+        backups = find_backups(self._location.list_files(), 0, cluster_id)
+        if backups and all(backup.is_encrypted for backup in backups):
             raise ConfigInvalid(
-                f"backup_dir holds encrypted backups of this cluster, such as {name}, but this node has no "
+                f"backup_dir holds encrypted backups of this cluster, such as {backups[-1].name}, but this node has no "
                 "backup_recipients_file: set it, or for unencrypted backups, move the encrypted ones elsewhere"
             )
 
