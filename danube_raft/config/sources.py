@@ -118,7 +118,7 @@ def _read_overrides(flags: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str,
 def _check_variables(overrides: Mapping[str, Any], origins: Mapping[str, str], problems: Problems) -> None:
     """Reject the variables with which a node would silently run without a setting that was meant for it."""
     for variable, name in variables.find_unknown_variables(os.environ).items():
-        if name is not None and name in setting_descriptions():
+        if name is not None and name in setting_descriptions() and name not in overrides:
             problems.add(variables.describe_misspelling(variable, name), name)
     for name, consequence in _CONSEQUENCE_OF_EMPTY_SETTING.items():
         if name in origins and not overrides[name].strip():

@@ -70,6 +70,12 @@ def test_variable_of_a_client_or_a_script_does_not_stop_a_node(monkeypatch, name
     assert load() == Config()
 
 
+def test_similar_variable_beside_the_right_one_does_not_stop_a_node(monkeypatch):
+    monkeypatch.setenv("DANUBE_RAFT_LOG_LEVL", "error")
+    monkeypatch.setenv("DANUBE_RAFT_LOG_LEVEL", "debug")
+    assert load().log_level == "debug"
+
+
 def test_variables_of_the_chart_the_examples_and_the_scripts_stop_no_node():
     root = Path(__file__).parents[2]
     files = [root / "Containerfile", *(f for d in ("contrib", "examples", "scripts") for f in (root / d).rglob("*"))]
