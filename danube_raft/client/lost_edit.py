@@ -1,9 +1,9 @@
-"""Detects an edit of a record's value that the application cannot reach any more.
+"""Rejects a write of a record's value that lacks an edit which the application has made to that value.
 
 Each access to `record.value` decodes a new copy, so no edit shows to another reader. After `record.value["n"] = 6`,
-the next access would therefore return the old value, which the application would write back. That access raises
-TypeError instead, because the record remembers its latest copies, and finds one that is edited and has no other
-reference. A copy in a variable belongs to the application, which may edit it freely.
+the next access therefore returns the old value, which the application would write back. To detect that, a record
+remembers its latest copies. If one is edited and has no other reference, the next copy is *suspect*. Writing a suspect
+copy raises TypeError, unless it was edited too. Reading never raises, because the application may have used the edit.
 
 The copies are the codec's own objects. Read-only subclasses of dict and list would reject the edit itself, but also
 every read-modify-write and libraries such as PyYAML, and they could not cover custom codecs. As with pandas' chained
@@ -13,17 +13,19 @@ assignment, reference counts only decide whether to raise an error, and never wh
 from __future__ import annotations
 
 import sys
+from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
+
+from danube_raft.client.value import Codec
 
 IMMUTABLE_TYPES: Final = frozenset([str, bytes, int, float, bool, type(None)])
 MAX_COPIES: Final = 3
 """The edited copy need not be the latest, as in `record.value["ids"].append(record.value["next"])`."""
-LOST_EDIT_MESSAGE: Final = (
-    "each access to `value` returns a new copy, and an edit of an earlier copy is lost. Assign the copy to a variable, "
-    "edit it, and write that variable: value = record.value; value[name] = 6; store.put(record.key, value). To discard "
-    "an edit deliberately, edit copy.deepcopy(record.value)"
-)
+MAX_SUSPECT_COPIES: Final = 16
+
+_suspect_copies: deque[tuple[Any, Callable[[], Any]]] = deque(maxlen=MAX_SUSPECT_COPIES)
+"""The latest suspect copies of all records, each with the function that decodes another copy."""
 
 
 def _count_references(copies: tuple[Any, ...], index: int) -> int:
@@ -33,11 +35,14 @@ def _count_references(copies: tuple[Any, ...], index: int) -> int:
 _OWN_REFERENCE_COUNT: Final = _count_references(([],), 0)
 
 
-def add_copy(copies: tuple[Any, ...], new_copy: Any, decode: Callable[[], Any]) -> tuple[Any, ...] | None:
-    """Return the copies to remember, or None if an edit is lost. `decode` returns one more copy."""
+def add_copy(copies: tuple[Any, ...], new_copy: Any, decode: Callable[[], Any]) -> tuple[Any, ...]:
+    """Return the copies to remember, and note whether the new one is suspect. `decode` returns one more copy."""
     edited_indexes = [index for index in range(len(copies)) if _is_edited(copies[index], new_copy, decode)]
-    if any(_count_references(copies, index) <= _OWN_REFERENCE_COUNT for index in edited_indexes):
-        return None
+    for index in edited_indexes:
+        if _count_references(copies, index) <= _OWN_REFERENCE_COUNT:
+            _suspect_copies.append((new_copy, decode))
+            # The edit stays lost, so every later copy is suspect too.
+            return (copies[index],)
     unedited_copies = [copy for index, copy in enumerate(copies) if index not in edited_indexes]
     return (*unedited_copies, new_copy)[-MAX_COPIES:]
 
@@ -48,3 +53,17 @@ def _is_edited(copy: Any, new_copy: Any, decode: Callable[[], Any]) -> bool:
         return bool(copy != new_copy and new_copy == decode())
     except Exception:  # noqa: BLE001 -- a codec's objects may reject a comparison, as NumPy's arrays do
         return False
+
+
+def encode_new_value(codec: Codec, value: Any) -> bytes:
+    """Encode the value of a write. Raises TypeError for a suspect copy that has no edit of its own."""
+    if _suspect_copies:
+        # Another thread may append to the deque.
+        for copy, decode in tuple(_suspect_copies):
+            if copy is value and value == decode():
+                raise TypeError(
+                    "cannot write `record.value`: each access returns a new copy, and this one lacks the edit of an "
+                    "earlier copy. Write value = record.value; value[name] = 6; store.put(record.key, value). To write "
+                    "the unedited value, pass copy.copy(record.value)"
+                )
+    return codec.encode(value)

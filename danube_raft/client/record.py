@@ -14,7 +14,7 @@ from functools import partial
 from operator import index
 from typing import Any, Final, Generic, NamedTuple, SupportsIndex, TypeVar
 
-from danube_raft.client.lost_edit import IMMUTABLE_TYPES, LOST_EDIT_MESSAGE, add_copy
+from danube_raft.client.lost_edit import IMMUTABLE_TYPES, add_copy
 from danube_raft.client.state import HOW_TO_OPEN
 from danube_raft.client.value import JSON, Codec
 from danube_raft.errors import InvalidArgument
@@ -70,7 +70,7 @@ class Record(_ValueCopies):
         """The decoded value, or None if `raw` is None. Raises `InvalidArgument` if decoding fails.
 
         Each access returns a new copy, so assign it to a variable to edit it. After an edit that no variable holds, as
-        in `record.value["n"] = 6`, the next access raises `TypeError`.
+        in `record.value["n"] = 6`, a write of `record.value` raises `TypeError`.
         """
         if self.raw is None:
             return None
@@ -80,9 +80,7 @@ class Record(_ValueCopies):
 
         old_copies = getattr(self, "_value_copies", ())
         copies = add_copy(old_copies, value, partial(self.codec.decode, self.raw)) if old_copies else (value,)
-        object.__setattr__(self, "_value_copies", copies or ())
-        if copies is None:
-            raise TypeError(f"cannot read the value of {self.key!r}: {LOST_EDIT_MESSAGE}")
+        object.__setattr__(self, "_value_copies", copies)
         return value
 
     @property
@@ -328,10 +326,15 @@ def check_lock_waiters(name: str, waiters: Sequence[Record]) -> None:
     """Raise InvalidArgument if a waiter is data. It cannot be skipped, because other clients wait for it."""
     for waiter in waiters:
         if is_ordinary_record(waiter.key, waiter.lease):
-            raise InvalidArgument(
-                f"cannot use {name} as a lock or election: {waiter.key} is an ordinary key, which clients count as a "
-                "waiter. Use a name that has no data under it, or delete that key"
-            )
+            raise build_ordinary_key_error(name, waiter.key)
+
+
+def build_ordinary_key_error(name: str, key: str) -> InvalidArgument:
+    """Return the error for a lock that is blocked by data."""
+    return InvalidArgument(
+        f"cannot use {name} as a lock or election: {key} is an ordinary key, which clients count as a waiter. "
+        "Use a name that has no data under it, or delete that key"
+    )
 
 
 class UnopenedLeaseId(int):

@@ -143,10 +143,15 @@ class LockResult(NamedTuple):
 
     fencing_token: int
     queue_position: int = 0
+    ordinary_key: str | None = None
+    """The first waiter or the predecessor, if it is data (`lock_keys.py`). Otherwise the field is not sent."""
 
 
 class LockOp(Operation[LockResult], name="lock", kind=WRITE, is_repeatable=True, writes_data=True):
-    """Join the queue of a lock, and wait for it. Result: fencing token, queue position: 0 if the lock was acquired."""
+    """Join the queue of a lock, and wait for it.
+
+    Result: fencing token, queue position: 0 if the lock was acquired; and the key that blocks it, if that is ordinary.
+    """
 
     name: Annotated[str, arguments.check_lock_name]
     lease: LeaseArg

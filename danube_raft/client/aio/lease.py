@@ -628,12 +628,11 @@ class AsyncLock(AsyncLease):
     async def _wait_in_queue(self, deadline: float) -> bool:
         """Wait for the lock. Returns False on timeout, or if the lease is lost during the wait."""
         delay_ms = RETRY_BACKOFF_MIN_MS
-        is_queued = False
         while self.state is not State.LOST:
             wait_ms = int(max(0, min(LOCK_LONG_POLL_MS, deadline - now_ms())))
             try:
                 queue_position = await self._store._wait_for_lock(  # noqa: SLF001 -- internal to the client
-                    self._name, self._id, wait_ms, self._encoded_value, self._cluster_id, is_queued
+                    self._name, self._id, wait_ms, self._encoded_value, self._cluster_id
                 )
             except LeaseNotFound:
                 self._mark_expired()
@@ -643,7 +642,6 @@ class AsyncLock(AsyncLease):
                 delay_ms = min(2 * delay_ms, MAX_RETRY_BACKOFF_MS)
             else:
                 self._last_error = None
-                is_queued = True
                 if queue_position and not self._loss_reason:
                     self._held_since = now_ms()
                     self._token = queue_position.token

@@ -26,7 +26,14 @@ from danube_raft.client.core.mirror_state import memory_limit_error
 from danube_raft.client.core.operation import Request, ResultPage
 from danube_raft.client.core.watch_connection import WatchConnection
 from danube_raft.client.core.watch_protocol import WatchOptions, WatchProtocol
-from danube_raft.client.record import Listing, QueuePosition, Record, check_lock_waiters, sort_lock_queue
+from danube_raft.client.record import (
+    Listing,
+    QueuePosition,
+    Record,
+    build_ordinary_key_error,
+    check_lock_waiters,
+    sort_lock_queue,
+)
 from danube_raft.client.value import JSON, RAW, Codec
 from danube_raft.errors import (
     ClusterIdMismatch,
@@ -45,8 +52,6 @@ Consistency = str | None
 """`linearizable`, `session` or `stale`. None selects the client's default consistency level."""
 T = TypeVar("T")
 
-FIRST_LOCK_WAIT_MS = 100
-"""A waiter inspects the queue after this time, so a lock that is free or held briefly needs no such read."""
 MAX_INSPECTED_LOCK_KEYS = 2_000
 """More keys than a lock's name may have when a waiter joins."""
 
@@ -295,43 +300,23 @@ class AsyncStoreBase:
     # ---------------------------------------------------------------- locks
 
     async def _wait_for_lock(
-        self, name: str, lease: int, wait_ms: int, value: bytes, cluster_id: int = 0, is_queued: bool = False
+        self, name: str, lease: int, wait_ms: int, value: bytes, cluster_id: int = 0
     ) -> QueuePosition:
-        """Join a lock's queue and wait. If an ordinary key is ahead, leave the queue and raise InvalidArgument."""
-        request = operation.lock(name, lease, wait_ms, value)
-        has_second_wait = not is_queued and type(wait_ms) is int and wait_ms > FIRST_LOCK_WAIT_MS
-        if has_second_wait:
-            request = operation.lock(name, lease, FIRST_LOCK_WAIT_MS, value)
+        """Join a lock's queue and wait. If an ordinary key blocks it, leave the queue and raise InvalidArgument."""
         try:
-            position = await self._send(request, cluster_id=cluster_id)
+            result = await self._send(operation.lock(name, lease, wait_ms, value), cluster_id=cluster_id)
         except InvalidArgument as error:
             if error.details is not None:
                 # The name may have too many keys under it, as a prefix with data has.
-                check_lock_waiters(name, await self._list_lock_waiters(name))
+                query = RangeOp(prefix=f"{name}/", limit=MAX_INSPECTED_LOCK_KEYS, keys_only=True)
+                check_lock_waiters(name, sort_lock_queue(name, await self._list_records(query, SESSION)))
             raise
 
-        # The key of a holder can lose its lease later, which only its successor needs to notice.
-        if position.ahead == 1 or (position.ahead and not is_queued):
-            waiters = await self._list_lock_waiters(name)
-            try:
-                check_lock_waiters(name, [waiter for waiter in waiters if waiter.create_revision < position.token])
-            except InvalidArgument:
-                await self._send(
-                    operation.build_request_without_result(DeleteOp(key=f"{name}/{lease}")), cluster_id=cluster_id
-                )
-                raise
-        if position.ahead and has_second_wait:
-            return await self._wait_for_lock(
-                name, lease, wait_ms - FIRST_LOCK_WAIT_MS, value, cluster_id, is_queued=True
-            )
-        return position
-
-    async def _list_lock_waiters(self, name: str) -> list[Record]:
-        """Return a lock's waiters in queue order, or none if the read fails, which must not end a wait."""
-        query = RangeOp(prefix=f"{name}/", limit=MAX_INSPECTED_LOCK_KEYS, keys_only=True)
-        with suppress(DanubeRaftError):
-            return sort_lock_queue(name, await self._list_records(query, SESSION))
-        return []
+        if result.ordinary_key is not None:
+            leave_queue = operation.build_request_without_result(DeleteOp(key=f"{name}/{lease}"))
+            await self._send(leave_queue, cluster_id=cluster_id)
+            raise build_ordinary_key_error(name, result.ordinary_key)
+        return QueuePosition(result.fencing_token, result.queue_position)
 
     # ---------------------------------------------------------------- watches
 

@@ -12,12 +12,12 @@ import secrets
 from collections.abc import Callable, Sequence
 from typing import Any, Generic, NamedTuple, SupportsIndex, TypeVar, cast
 
+from danube_raft.client.lost_edit import encode_new_value
 from danube_raft.client.record import (
     LeaseInfo,
     LockInfo,
     MetaOptions,
     PutResult,
-    QueuePosition,
     Record,
     Revision,
     SwapResult,
@@ -78,6 +78,7 @@ from danube_raft.wire.lease_operations import (
     LockListOp,
     LockListResult,
     LockOp,
+    LockResult,
     LockRow,
 )
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID, MAX_INTEGER, MAX_LEASE_ID
@@ -179,7 +180,7 @@ def put(
         return build_request(transaction.to_wire(codec), lambda result: transaction.outcome(result, codec)[0])
 
     lease = (lease_id(lease) or OMITTED) if keep_lease is None else check_lease_choice(lease, keep_lease)
-    op = PutOp(key=key, value=codec.encode(value), prev=prev, lease=lease)
+    op = PutOp(key=key, value=encode_new_value(codec, value), prev=prev, lease=lease)
     return new_tuple(Request, (op.declaration.name, op.to_wire(), lambda values: PutResult.of(values, codec)))
 
 
@@ -189,7 +190,7 @@ def put_with_ttl(codec: Codec, key: str | bytes, value: Any, ttl_ms: int, prev: 
     def convert(result: PutWithTtlResult) -> PutResult:
         return PutResult(result.mod_revision, result.version, decode_record(result.previous, codec), result.renewed)
 
-    return build_request(PutWithTtlOp(key=key, value=codec.encode(value), ttl_ms=ttl_ms, prev=prev), convert)
+    return build_request(PutWithTtlOp(key=key, value=encode_new_value(codec, value), ttl_ms=ttl_ms, prev=prev), convert)
 
 
 def encode_expected(codec: Codec, expected: Any) -> bytes | int | None:
@@ -289,10 +290,10 @@ def encode_lock_value(codec: Codec, value: Any) -> bytes:
     return b"" if value is None and codec is not JSON else codec.encode(value)
 
 
-def lock(name: str, lease: int, wait_ms: int, encoded_value: bytes) -> Request[QueuePosition]:
+def lock(name: str, lease: int, wait_ms: int, encoded_value: bytes) -> Request[LockResult]:
     """Join the queue of a lock, and wait up to `wait_ms` to acquire it."""
     op = LockOp(name=name, lease=lease, wait_ms=wait_ms, value=encoded_value)
-    return build_request(op, lambda result: QueuePosition(result.fencing_token, result.queue_position), min_args=4)
+    return build_request(op, lambda result: result, min_args=4)
 
 
 def lock_list(codec: Codec, prefix: str | bytes) -> Request[tuple[list[LockInfo], bool]]:

@@ -22,8 +22,6 @@ const DEFAULT_TTL: Duration = Duration::from_secs(30);
 const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(2);
 /// How long one lock request blocks on the node before the client sends another.
 const MAX_LONG_POLL_TIME: Duration = Duration::from_secs(20);
-/// A waiter looks for an ordinary key ahead of it after this time, so that a briefly held lock costs no listing.
-const FIRST_LONG_POLL_TIME: Duration = Duration::from_millis(100);
 /// How long a request that has timed out waits for the holder's key, which its error names.
 const HOLDER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -192,12 +190,10 @@ impl LockOptions {
     /// Waits for the lock with this lease, and returns the fencing token.
     async fn wait_in_queue(&self, client: &Client, lease: &Lease, deadline: Option<Instant>) -> Result<u64> {
         let mut backoff = RETRY_BACKOFF_MIN;
-        let mut max_poll_time = FIRST_LONG_POLL_TIME;
-        let mut is_queue_checked = false;
         loop {
             let remaining_time = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
             let is_last_poll = remaining_time == Some(Duration::ZERO);
-            let poll_time = max_poll_time.min(remaining_time.unwrap_or(max_poll_time));
+            let poll_time = MAX_LONG_POLL_TIME.min(remaining_time.unwrap_or(MAX_LONG_POLL_TIME));
             let poll_time_ms = milliseconds(poll_time).unwrap_or(0);
             let arguments = vec![
                 self.name.as_str().into(),
@@ -215,20 +211,13 @@ impl LockOptions {
                         return Ok(fencing_token);
                     }
 
-                    max_poll_time = MAX_LONG_POLL_TIME;
-                    // The holder's key becomes an ordinary key if it loses its lease.
-                    if !is_queue_checked || waiters_ahead == 1 {
-                        match lease.hold(self.find_ordinary_key(client, fencing_token)).await? {
-                            Ok(Some(key)) => return Err(ordinary_key_error(&self.name, &key)),
-                            Ok(None) => is_queue_checked = true,
-                            // The waiter keeps its queue position, and checks again after its next request.
-                            Err(_) => {}
-                        }
+                    if let Ok(key) = reply.result.read_string() {
+                        return Err(ordinary_key_error(&self.name, &key));
                     }
                 }
                 Err(error) if error.reason() == Some(Reason::InvalidArgument) => {
                     // The name may have too many keys under it, as a prefix with data has.
-                    let key = self.find_ordinary_key(client, u64::MAX).await.ok().flatten();
+                    let key = self.find_ordinary_key(client).await.ok().flatten();
                     return Err(key.map_or(error, |key| ordinary_key_error(&self.name, &key)));
                 }
                 Err(error) if is_last_poll || !error.is_transient() => return Err(error),
@@ -243,14 +232,14 @@ impl LockOptions {
         }
     }
 
-    /// Returns an ordinary key that is ahead of the waiter with this fencing token.
-    async fn find_ordinary_key(&self, client: &Client, fencing_token: u64) -> Result<Option<String>> {
+    /// Returns an ordinary key among the lock's waiters.
+    async fn find_ordinary_key(&self, client: &Client) -> Result<Option<String>> {
         let client = client.skip_non_utf8_keys().with_session_reads();
         let listing = client.range(&format!("{}/", self.name)).keys_only().await?;
-        let blocker = listing.records.into_iter().find(|record| {
-            let is_ahead = record.create_revision < fencing_token;
-            is_ahead && is_waiter(&self.name, &record.key, record.lease) && is_ordinary_key(record)
-        });
+        let blocker = listing
+            .records
+            .into_iter()
+            .find(|record| is_waiter(&self.name, &record.key, record.lease) && is_ordinary_key(record));
         Ok(blocker.map(|record| record.key))
     }
 

@@ -34,12 +34,15 @@ from danube_raft.wire.lease_operations import (
     LockWaiterResult,
 )
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
-from danube_raft.wire.records import CREATE_REVISION
+from danube_raft.wire.lock_keys import is_ordinary_record
+from danube_raft.wire.records import CREATE_REVISION, LEASE
 
 INDEX_SWEEP_INTERVAL_MS = 2 * MAX_REQUEST_DURATION_MS
 """A queue that no request has read for this long leaves the index.
 
 Native waiters read their queue more often. etcd waiters do not, so their queue is sorted again after a long pause."""
+MAX_BLOCKED_WAIT_MS = 200
+"""The longest wait behind an ordinary key. Without any wait, a client that ignores that key would retry in a loop."""
 
 
 class LockService(Service):
@@ -123,16 +126,26 @@ class LockService(Service):
             queue_position = queue.find_position(key)
             if queue_position is None or history.records[key][CREATE_REVISION] != fencing_token:
                 raise LeaseNotFound("the waiter is no longer in the lock's queue: retry the request", op.lease)
+
+            ordinary_key = self._find_ordinary_key(queue[0], queue[queue_position - 1]) if queue_position else None
+            if ordinary_key:
+                request = request._replace(deadline=min(request.deadline, request.arrived_at + MAX_BLOCKED_WAIT_MS))
+
             if queue_position and can_wait:
                 predecessor_key = queue[queue_position - 1]
                 self._wait_for_key_change(fencing_token, request, (key, predecessor_key))
             else:
-                self._replica.respond(request, LockResult(fencing_token, queue_position))
+                result = LockResult(fencing_token, queue_position, ordinary_key)
+                self._replica.respond(request, result if ordinary_key else result[:-1])
         except Overloaded as error:
             # The key is already in the queue, so the error must not imply that the request had no effect.
             self._replica.reject(request, Uncertain(error.message))
         except Rejected as error:
             self._replica.reject(request, error)
+
+    def _find_ordinary_key(self, *waiter_keys: str) -> str | None:
+        records = self._replica.machine.history.records
+        return next((key for key in waiter_keys if is_ordinary_record(key, records[key][LEASE])), None)
 
     def _wait_for_key_change(self, fencing_token: int, request: ClientRequest, keys: Prefixes) -> None:
         self._waiting_requests.wait(fencing_token, request, keys, self._replica.machine.revision)
