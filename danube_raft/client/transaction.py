@@ -39,6 +39,7 @@ from typing import (
 )
 
 from danube_raft.client.discarded_call import is_result_discarded
+from danube_raft.client.lost_edit import encode_new_value
 from danube_raft.client.record import PutResult, Record, UnopenedLeaseId, decode_record, lease_id
 from danube_raft.client.value import Codec
 from danube_raft.errors import InvalidArgument, Uncertain
@@ -192,7 +193,8 @@ class Step(Generic[ResultT_co]):
         """
         arguments = STEPS[self.name].omit_defaults(self.arguments, 0)
         return self.name, *[
-            codec.encode(argument.value) if type(argument) is UnencodedValue else argument for argument in arguments
+            encode_new_value(codec, argument.value) if type(argument) is UnencodedValue else argument
+            for argument in arguments
         ]
 
     def __bool__(self) -> bool:

@@ -8,7 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from danube_raft import Event, Record, Revision
+from danube_raft import Event, Key, Record, Revision, when
+from danube_raft.client.lost_edit import encode_new_value
+from danube_raft.client.value import JSON
 
 RAW = b'{"ids":[{"n":1}],"n":3}'
 STORED = {"ids": [{"n": 1}], "n": 3}
@@ -32,11 +34,23 @@ def build_record(**fields):
         "dict.clear(record.value)",
     ],
 )
-def test_access_after_lost_edit_raises(wrap, edit):
+def test_write_after_lost_edit_raises(wrap, edit):
     record = wrap(build_record())
     exec(edit, {"record": record})
+    assert record.value == STORED
     with pytest.raises(TypeError, match=r"value = record\.value"):
-        _ = record.value
+        encode_new_value(JSON, record.value)
+    assert encode_new_value(JSON, copy.copy(record.value)) == RAW
+
+
+def test_helper_can_edit_and_write_its_copy_repeatedly():
+    def increment(record):
+        value = record.value
+        value["n"] += 1
+        return encode_new_value(JSON, value)
+
+    record = build_record()
+    assert {increment(record) for _ in range(5)} == {RAW.replace(b"3", b"4")}
 
 
 def test_copies_in_variables_are_independent():
@@ -73,8 +87,8 @@ class Incomparable:
 def test_lost_edit_of_custom_object_raises():
     record = build_record(codec=SimpleNamespace(decode=lambda _: Job()))
     record.value.n = 6
-    with pytest.raises(TypeError):
-        _ = record.value
+    with pytest.raises(TypeError, match="lacks the edit"):
+        encode_new_value(JSON, record.value)
 
 
 @pytest.mark.parametrize("build", [object, Incomparable, lambda: [float("nan")]])
@@ -88,8 +102,16 @@ def test_swap_never_stores_the_value_without_its_edit(danube_store):
     danube_store.put("/a", STORED)
     record = danube_store.get("/a")
     record.value["n"] = 6
-    with pytest.raises(TypeError):
-        danube_store.compare_and_swap("/a", Revision(record.mod_revision), record.value)
+    for write in (
+        lambda: danube_store.compare_and_swap("/a", Revision(record.mod_revision), record.value),
+        lambda: danube_store.put("/a", record.value),
+        lambda: danube_store.put_with_ttl("/a", record.value, 60_000),
+        lambda: danube_store.put_many([("/a", record.value)]),
+        lambda: danube_store.txn(when().then(Key("/a").put(record.value))),
+    ):
+        with pytest.raises(TypeError):
+            write()
+    assert danube_store.get("/a").version == 1
 
     value = record.value
     value["n"] = 6
@@ -106,4 +128,4 @@ def test_edit_never_reaches_a_mirror(danube_store):
             record.value["n"] = 6
             assert mirror["/a"].value == STORED
             with pytest.raises(TypeError):
-                _ = record.value
+                danube_store.put("/a", record.value)

@@ -18,6 +18,7 @@ from typing import Any, SupportsIndex, TypeVar
 
 from danube_raft.client.core import operation
 from danube_raft.client.core.operation import Request, build_request
+from danube_raft.client.lost_edit import encode_new_value
 from danube_raft.client.record import Record, SwapResult, lease_id
 from danube_raft.client.transaction import Condition, Key, Nested, Outcome, Txn, check_lease_choice, when
 from danube_raft.client.value import RAW, Codec, are_equal, stores_json
@@ -52,7 +53,7 @@ def compare_and_swap(
     op = CompareAndSwapOp(
         key=key,
         expected=operation.encode_expected(codec, expected),
-        new=codec.encode(new),
+        new=encode_new_value(codec, new),
         ttl_ms=OMITTED if ttl_ms is None and keep_lease is None else ttl_ms,
     )
     lease_number = lease_id(lease) if keep_lease is None else check_lease_choice(lease, keep_lease)
