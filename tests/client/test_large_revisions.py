@@ -1,13 +1,14 @@
 """A revision or listing with 100,000 keys does not block the event loop, and other tasks see only whole revisions."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
 from danube_raft import AsyncMetadataStore
 from danube_raft.client.core.link import ITEMS_PER_YIELD, yield_control
 from danube_raft.client.record import Record
+from danube_raft.errors import Rejected
 from danube_raft.wire import client as wire
 from tests.support.client.fake_node import delete_event, put_event
 
@@ -95,7 +96,9 @@ async def test_mirror_applies_large_revision_atomically_without_blocking_loop(no
     observed_sizes = set()
 
     def on_iteration(mirror):
-        observed_sizes.add((len(mirror), len(list(mirror))))
+        # A mirror rejects reads until it has loaded all keys.
+        with suppress(Rejected):
+            observed_sizes.add((len(mirror), len(list(mirror))))
 
     async with AsyncMetadataStore(node.endpoint) as store:
         mirror = store.mirror("/a/", on_change=len)

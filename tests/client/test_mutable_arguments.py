@@ -62,14 +62,14 @@ class Application:
         """Return a transaction on two keys, and apply it to the model."""
         expected, *numbers = (self.random.randrange(3) for _ in range(4))
         should_succeed = self.model.get(key) == expected
-        nested = when().then(Key(other_key).put(self.new_mutable_value(numbers[1])))
+        nested = when().then(Key(other_key).put(self.new_mutable_value(numbers[1]), keep_lease=False))
         txn = when(Key(key).has(value=self.new_mutable_value(expected))).then(
-            Key(key).put(self.new_mutable_value(numbers[0])), nested
+            Key(key).put(self.new_mutable_value(numbers[0]), keep_lease=False), nested
         )
         if should_succeed:
             self.model |= {key: numbers[0], other_key: numbers[1]}
         if self.random.random() < 0.6:
-            step = Key(key).put(self.new_mutable_value(numbers[2]))
+            step = Key(key).put(self.new_mutable_value(numbers[2]), keep_lease=False)
             txn = txn.otherwise(self.random.choice([step, when().then(step)]))
             if not should_succeed:
                 self.model[key] = numbers[2]
@@ -78,20 +78,22 @@ class Application:
     async def write_other_encoding(self):
         for key in self.random.sample(self.keys, 4):
             self.model[key] = self.random.randrange(3)
-            self.raw.put(key, b'{ "n": [%d.0] }' % self.model[key])
+            self.raw.put(key, b'{ "n": [%d.0] }' % self.model[key], keep_lease=False)
 
     async def put(self):
         key, number = self.choose_key_and_number()
         self.model[key] = number
         if self.random.random() < 0.5:
-            await resolve(self.store.put(key, self.new_mutable_value(number)))
+            await resolve(self.store.put(key, self.new_mutable_value(number), keep_lease=False))
         else:
             await resolve(self.store.put_with_ttl(key, self.new_mutable_value(number), 3_600_000))
 
     async def compare_and_swap(self):
         (key, expected), new = self.choose_key_and_number(), self.random.randrange(3)
         result = await resolve(
-            self.store.compare_and_swap(key, self.new_mutable_value(expected), self.new_mutable_value(new))
+            self.store.compare_and_swap(
+                key, self.new_mutable_value(expected), self.new_mutable_value(new), keep_lease=False
+            )
         )
         assert bool(result) == (self.model.get(key) == expected)
         if result:
@@ -104,7 +106,7 @@ class Application:
         """After its last round, the client lets the nodes compare bytes."""
         key, other_key = self.random.sample(self.keys, 2)
         self.model[key] = self.random.randrange(3)
-        await resolve(self.store.put(key, self.new_mutable_value(self.model[key])))
+        await resolve(self.store.put(key, self.new_mutable_value(self.model[key]), keep_lease=False))
         with self.monkeypatch.context() as patch:
             patch.setattr(comparison, "MAX_OPTIMISTIC_ATTEMPTS", 1)
             await resolve(self.store.txn(self.build_txn(key, other_key)))
@@ -119,7 +121,7 @@ class Application:
                 pair[:] = key, self.new_mutable_value(number)
                 yield pair
 
-        await resolve(self.store.put_many(self.overwrite_after_each(pairs())))
+        await resolve(self.store.put_many(self.overwrite_after_each(pairs()), keep_lease=False))
 
     async def txn_many(self):
         keys = self.random.sample(self.keys, 6)
@@ -158,7 +160,7 @@ class Application:
     async def watch(self):
         key, number = self.choose_key_and_number()
         self.model[key] = number
-        revision = self.raw.put(key, b'{"n":[%d]}' % number).revision
+        revision = self.raw.put(key, b'{"n":[%d]}' % number, keep_lease=False).revision
         self.mutable_args.append([key])
         watch = self.store.watch(self.mutable_args[-1], from_revision=revision)
         self.overwrite()

@@ -103,7 +103,9 @@ def test_pickled_error_loads_as_renamed_class():
 
 def test_pickled_transaction_keeps_its_request_and_decoders():
     key, prefix = Key("/a"), Prefix("/p")
-    expected = when(key.has(value=1)).then(key.put(2), key.get(), key.take(), prefix.take(), prefix.get())
+    expected = when(key.has(value=1)).then(
+        key.put(2, keep_lease=False), key.get(), key.take(), prefix.take(), prefix.get()
+    )
     expected = expected.otherwise(when().then(key.delete()))
     loaded = pickle.loads(TXN_PICKLE)
     assert loaded.to_wire(JSON) == expected.to_wire(JSON)

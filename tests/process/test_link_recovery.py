@@ -16,7 +16,9 @@ def is_listening(address):
 
 
 def run_with_key_file(cluster, node, key_file):
-    correct_key_file, node.environment[KEY_VARIABLE] = node.environment[KEY_VARIABLE], str(key_file)
+    correct_key_file = node.environment.pop(KEY_VARIABLE)
+    if key_file is not None:
+        node.environment[KEY_VARIABLE] = str(key_file)
     node.spawn()
     cluster.until(lambda: is_listening(node.raft_endpoint), "the Raft port of the misconfigured node")
     hold_for(1)  # every connection of the peers makes an attempt
@@ -30,7 +32,7 @@ def test_follower_rejoins_after_protocol_errors(tmp_path, monkeypatch):
     with RealCluster(tmp_path, cluster_key_file=keys.path) as cluster:
         follower = cluster.follower()
         faults = {
-            "no key": lambda: run_with_key_file(cluster, follower, ""),
+            "no key": lambda: run_with_key_file(cluster, follower, None),
             "wrong key": lambda: run_with_key_file(cluster, follower, other_keys.path),
             "HTTP server": lambda: serve_http_errors(follower.raft_endpoint, 6),
         }

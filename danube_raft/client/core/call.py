@@ -845,7 +845,9 @@ class Call:
         serial = self._encoder.serial
         write_id = None if serial is None else {"client_id": self._session.client_id, "serial": serial}
         error = build_sent_error(op, self._history, self._endpoints, timeout_ms, write_id)
-        may_lack_quorum = isinstance(error, errors.NoLeader) or self._history.last_error is None
+        may_lack_quorum = isinstance(error, errors.NoLeader) or (
+            self._history.last_error is None and self._endpoints.has_responded
+        )
         return suggest_stale_read(error) if may_lack_quorum and self._request_kind == QUORUM_READS else error
 
     # ---------------------------------------------------------------- shared steps

@@ -51,21 +51,9 @@ def stub_node_lookups(monkeypatch):
 
 def run_bench(run, mode, *arguments):
     """Run a short benchmark with JSON output."""
-    return run(
-        "bench",
-        mode,
-        "--clients",
-        "8",
-        "--connections",
-        "3",
-        "--total",
-        "100",
-        "--keys",
-        "20",
-        "-o",
-        "json",
-        *arguments,
-    )
+    defaults = {"--clients": "8", "--connections": "3", "--total": "100", "--keys": "20", "-o": "json"}
+    options = [word for name, value in defaults.items() if name not in arguments for word in (name, value)]
+    return run("bench", mode, *options, *arguments)
 
 
 def test_put_benchmark_uses_sessions_and_the_requested_keys_and_values(run_fake, node):

@@ -95,7 +95,7 @@ class Model:
                 value = self.rng.randbytes(8)
                 self.store.put_with_ttl(key, value, HOUR_MS)
             else:
-                self.store.put(key, value, lease=lease)
+                self.store.put(key, value, lease=lease, keep_lease=False)
             self.keys[key] = value, lease
             touched_keys.add(key)
         return touched_keys

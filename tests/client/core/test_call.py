@@ -713,3 +713,42 @@ def test_write_keeps_its_min_revision_while_an_attempt_is_unsettled():
     assert retry[wire.MIN_REVISION] == (9, 15)
     driver.reply(retry, errors.Timeout.code, "too old", "horizon", revision=25)
     assert isinstance(driver.run_until_error(), errors.Uncertain)
+
+
+def start_linearizable_read(consistency=wire.LINEARIZABLE):
+    driver = CallDriver("get", "/k", timeout_ms=2_000, consistency=consistency)
+    return driver, driver.send()
+
+
+def test_read_waits_at_its_node_as_long_as_a_write():
+    _, read = start_linearizable_read()
+    write = CallDriver(timeout_ms=2_000).send()
+    assert read[wire.TIMEOUT_MS] == write[wire.TIMEOUT_MS] > 1_900
+
+
+def test_first_node_completes_read_while_retry_waits_at_frozen_leader():
+    driver, first = start_linearizable_read()
+    driver.wait()
+    driver.send()
+    driver.now = 1_500
+    driver.reply(first, 0, None)
+    assert driver.call.result == (None,)
+
+
+@pytest.mark.parametrize("hint", ["", f". {wire.STALE_READ_HINT}"], ids=["node of 0.11.0", "current node"])
+def test_late_rejection_becomes_the_error_and_names_stale_once(hint):
+    driver, first = start_linearizable_read()
+    driver.wait()
+    driver.send()
+    driver.now = 1_950
+    driver.reject(first, errors.NoLeader(f"no leader{hint}"))
+    error = driver.run_until_error()
+    assert type(error) is errors.NoLeader
+    assert error.message == f"no leader. {wire.STALE_READ_HINT}"
+
+
+@pytest.mark.parametrize("consistency", [wire.LINEARIZABLE, wire.SESSION, wire.STALE])
+def test_only_unanswered_linearizable_read_names_stale(consistency):
+    driver, _ = start_linearizable_read(consistency)
+    driver.endpoints.has_responded = True
+    assert (wire.STALE_READ_HINT in driver.run_until_error().message) == (consistency == wire.LINEARIZABLE)

@@ -125,7 +125,7 @@ def test_leased_swap_differs_from_plain_swap_only_in_its_lease(seed):
     rng, plain, leased = random.Random(seed), Driver(), Driver()
     lease, _ = (driver.execute("lease_grant", 60_000)[0] for driver in (leased, plain))
     for _ in range(60):
-        write = rng.choice([("delete", "/k"), ("put", "/k", NONCANONICAL_JSON), ("put", "/other", b"")])
+        write = rng.choice([("delete", "/k"), ("put", "/k", NONCANONICAL_JSON, False, 0), ("put", "/other", b"")])
         plain.execute(*write)
         leased.execute(*write)
         expected = rng.choice([None, VALUE, "new", Revision(max(1, plain.machine.revision - rng.randrange(2)))])
@@ -159,7 +159,7 @@ def test_compare_and_swap_fetches_record_omitted_from_reply():
     read = sequence.send((first.decode((False, 5, 1, None)), 7))
     assert (read.op, read.args) == ("get", ("/k", 7))
     retry = sequence.send((read.decode((("/k", NONCANONICAL_JSON, 5, 5, 1, 0, 0),)), 7))
-    assert retry.args == ("/k", NONCANONICAL_JSON, b'"new"', None)
+    assert retry.args == ("/k", NONCANONICAL_JSON, b'"new"')
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ def first_operation(compare=None, put=None):
 
 
 def test_update_of_kubernetes_is_a_swap():
-    assert first_operation() == CompareAndSwapOp(KEY, 7, b"v")
+    assert first_operation() == CompareAndSwapOp(KEY, 7, b"v", ttl_ms=None)
 
 
 @pytest.mark.parametrize(
