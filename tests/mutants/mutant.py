@@ -40,7 +40,7 @@ from tests.mutants.scopes import TOP_LEVEL, Span, find_innermost_scopes, find_oc
 ROOT = Path(__file__).parent.parent.parent
 BUGS_DIR = Path(__file__).parent / "bugs"
 
-COPIED_PATHS = ("danube_raft", "cli", "examples", "scripts", "tests", "pyproject.toml")
+COPIED_PATHS = ("danube_raft", "cli", "examples", "scripts", "tests", "pyproject.toml", "README.md")
 MUTABLE_PATHS = ("danube_raft/", "cli/", "tests/simulator/memory_")
 """A mutant may change only the product and its in-memory twins."""
 

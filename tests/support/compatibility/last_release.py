@@ -42,6 +42,15 @@ _FAILED_MIRROR_TESTS = [
         f"test_mirror_whose_first_call_failed_starts_anew[{client}]",
     )
 ]
+_LEASE_DROPPING_TESTS = (
+    "tests/client/test_leases_and_locks.py::test_leader_keeps_lock_after_new_values_until_real_loss[no lease]",
+    "tests/client/test_string_subclasses.py::test_keys_and_prefixes_use_the_string_value",
+    "tests/client/test_mutable_arguments.py::test_modified_arguments_do_not_change_what_is_stored",
+)
+_LOADING_MIRROR_TESTS = (
+    "tests/client/test_unopened_handles.py::test_mirror_can_be_polled_before_its_opening_task_starts",
+    "tests/client/test_large_revisions.py::test_mirror_applies_large_revision_atomically",
+)
 _TUTORIAL_TEST = "tests/test_readme.py::test_tutorial_commands_start_and_use_a_cluster"
 EXCEPTIONS = {
     ("0.11.0", "python"): {
@@ -57,6 +66,11 @@ EXCEPTIONS = {
         "tests/client/test_misbehaving_callbacks.py::test_lock_timeout_without_connection": "it depends on internals",
         "tests/client/test_unopened_handles.py::test_tables_cover_all_store_methods": "it forbids a private method",
         "tests/process/test_req_client.py::test_connection_that_ended_while_idle": "it takes any cluster as recovered",
+        **dict.fromkeys(_LEASE_DROPPING_TESTS, "it writes a leased key, and says nothing about the lease"),
+        **dict.fromkeys(_LOADING_MIRROR_TESTS, "it reads a mirror that is still loading, and so lacks keys"),
+        "tests/client/sync/test_store.py::test_delete_id_allocation": "its fake node lacks the argument `in_steps`",
+        "tests/client/test_released_pickles.py::test_pickled_transaction": "it compares the encoding of a put step",
+        "tests/client/test_public_names.py::test_store_has_expected": "it requires `enable_user_copies`",
         _TUTORIAL_TEST: "it forbids the table of authors in the preview of `restore`",
     },
     ("0.11.0", "rust"): {
@@ -65,6 +79,7 @@ EXCEPTIONS = {
         "danube_failover::broker_handles_only_the_current_expiries_of_other_brokers": "its put drops a TTL",
         "danube_history::new_cluster_on_the_same_endpoint_stops_brokers": "its brokers would restart on an empty store",
         "danube_history::default_stop_handler_exits_the_process": "its broker would restart on an empty store",
+        "migrate::migration_matches_the_model": "it requires a copy of the storage metadata, on which topics stall",
     },
 }
 """By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,

@@ -23,6 +23,7 @@ from danube_raft.node.kv_server.data.key_waiters import KeyWaiters, Prefixes
 from danube_raft.node.kv_server.data.reads import ReadQueue
 from danube_raft.node.kv_server.data.writes import WriteService
 from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.client import MIN_REVISION, MIN_REVISION_NUMBER, replace_operation
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.lease_operations import (
@@ -143,9 +144,12 @@ class LockService(Service):
         except Rejected as error:
             self._replica.reject(request, error)
 
-    def _find_ordinary_key(self, *waiter_keys: str) -> str | None:
+    def _find_ordinary_key(self, *waiter_keys: AnyKey) -> str | None:
         records = self._replica.machine.history.records
-        return next((key for key in waiter_keys if is_ordinary_record(key, records[key][LEASE])), None)
+        for key in waiter_keys:
+            if isinstance(key, str) and is_ordinary_record(key, records[key][LEASE]):
+                return key
+        return None
 
     def _wait_for_key_change(self, fencing_token: int, request: ClientRequest, keys: Prefixes) -> None:
         self._waiting_requests.wait(fencing_token, request, keys, self._replica.machine.revision)
