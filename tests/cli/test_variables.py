@@ -108,10 +108,10 @@ def test_config_file_path_is_read_from_environment(run, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("command", ["start", "verify", "recover"])
 def test_node_command_rejects_misspelled_setting(run, tmp_path, monkeypatch, started_configs, command):
-    monkeypatch.setenv("DANUBE_RAFT_DATADIR", "/elsewhere")
+    monkeypatch.setenv("DANUBE_RAFT_CLUSTER_KEYFILE", "cluster.key")
     result = run("node", command, "--data-dir", str(tmp_path))
     assert (result.code, started_configs) == (2, [])
-    assert "DANUBE_RAFT_DATADIR: rename it to DANUBE_RAFT_DATA_DIR" in result.err
+    assert "DANUBE_RAFT_CLUSTER_KEYFILE: rename it to DANUBE_RAFT_CLUSTER_KEY_FILE" in result.err
 
 
 @pytest.mark.parametrize(
