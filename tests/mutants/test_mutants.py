@@ -31,6 +31,7 @@ CATCHER = f"{QUORUM_TESTS}::test_majority"
 MAJORITY = "count // 2 + 1"
 ENDLESS_LOOP = "any(False for _ in iter(int, 1))"
 CHECKOUT_FILES = {
+    "README.md": "",
     "scripts/__init__.py": "",
     "pyproject.toml": "[tool.pytest.ini_options]\naddopts = '-p timeout'\ntimeout_method = 'thread'\n",
     "cli/__init__.py": "",
