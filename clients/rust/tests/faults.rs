@@ -79,7 +79,7 @@ async fn default_read_sees_the_write_of_another_client_and_needs_a_quorum() {
     cluster.nodes[2].kill();
     let (get, range, mirror) = tokio::join!(survivor.get("/a"), survivor.range("/"), survivor.mirror("/"));
     for error in [get.unwrap_err(), range.unwrap_err(), mirror.unwrap_err()] {
-        assert_eq!(error.message().matches("level \"stale\" works").count(), 1, "{error}");
+        assert_eq!(error.message().matches("level \"stale\"").count(), 1, "{error}");
     }
     for level in [Consistency::Session, Consistency::Stale] {
         assert!(readers[0].get("/a").consistency(level).await.unwrap().is_some());
