@@ -61,7 +61,7 @@ async fn unread_messages_stop_the_tool_before_the_fence() {
     assert!(!run.read_until(QUESTION).await);
     run.assert_fails("(s on /default/a has 7)").await;
 
-    // Messages arrive while the tool waits for the answer.
+    // Messages arrive while the tool waits for the confirmation.
     *metrics.lock().unwrap() = lag(1, "a", "s", 0);
     let mut run = migration.run(&[]);
     run.wait_for(QUESTION).await;

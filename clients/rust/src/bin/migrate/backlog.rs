@@ -73,7 +73,7 @@ async fn check_no_lag(learner: &mut Learner, time_limit: Duration) -> Result<Vec
         // A key-shared subscription stops updating its lag while it waits for a message, even if it has read them all.
         for subscription in subscriptions.iter().filter(|subscription| !subscription.is_key_shared) {
             let Subscription { name, topic, .. } = subscription;
-            // A broker keeps the last value of a topic that has moved, as it does that of a deleted subscription.
+            // A broker keeps reporting the last lag of a moved topic or a deleted subscription.
             let is_assigned = records.contains_key(&format!("/cluster/brokers/{id}{topic}"));
             if let Some(lag) = find_lag(&samples, id, subscription).filter(|_| is_assigned) {
                 lags.push(format!("{name} on {topic} has {lag}"));
@@ -90,7 +90,7 @@ async fn check_no_lag(learner: &mut Learner, time_limit: Duration) -> Result<Vec
     Ok(subscriptions)
 }
 
-/// A broker registers the address at which it listens, usually a wildcard, so the host is that of its Raft port.
+/// The host comes from the broker's Raft address, because the registered listen address is usually a wildcard.
 fn metrics_address(records: &BTreeMap<String, Record>, id: u64, raft_address: &str) -> Option<String> {
     let registration = &records.get(&format!("/cluster/register/{id}"))?.value;
     let (_, port) = registration["prom_exporter"].as_str()?.rsplit_once(':')?;
