@@ -262,7 +262,7 @@ class RaftStateLost(Fatal):
 
 
 PromisesLost = RaftStateLost
-"""The name that releases up to 0.3.0 used. Applications import it, and pickles refer to it."""
+"""An alias that the API reference lists."""
 
 
 class RemovedFromCluster(Fatal):

@@ -44,7 +44,6 @@ DELETE = 1
 
 # The statuses of a response. docs/reference/protocol.md lists all of them.
 OK = 0
-INVALID_ARGUMENT = 2
 NO_LEADER = 12
 OVERLOADED = 13
 TIMEOUT = 14
@@ -330,9 +329,6 @@ class Client:
 
     def _poll(self, prefix: str, revision: int) -> tuple[Sequence[Any], int]:
         """Wait for the events after a revision. Returns them, if there are any, and the revision to continue from."""
-        if self._nodes.is_current_node_old:
-            return self._poll_old_node(prefix, revision)
-
         # The more clients a node has, the less often each of them polls.
         wait_ms = min(POLL_MS + self._spread_ms, MAX_POLL_MS)
         options = (
@@ -343,23 +339,8 @@ class Client:
             False,  # latest: report every change, and not only the last of each key
             True,  # current: a node that lags or has lost its leader fails the poll, instead of reporting no events
         )
-        try:
-            result = self.call("watch_poll", prefix, revision, wait_ms, *options, wait_ms=wait_ms)
-        except Rejected as error:
-            if error.status != INVALID_ARGUMENT:
-                raise
-            # A node before 0.9.0 rejects `current`. If another argument is invalid, the next poll raises again.
-            self._nodes.is_current_node_old = True
-            return self._poll_old_node(prefix, revision)
-
+        result = self.call("watch_poll", prefix, revision, wait_ms, *options, wait_ms=wait_ms)
         events, revision, _has_more, self._spread_ms, *_ = result
-        return events, revision
-
-    def _poll_old_node(self, prefix: str, revision: int) -> tuple[Sequence[Any], int]:
-        events, revision, *_ = self.call("watch_poll", prefix, revision, POLL_MS, wait_ms=POLL_MS)
-        if not events:
-            # A node that is partitioned or lags has no events either. This read of one key fails over from it.
-            self.call("range", prefix, 1)
         return events, revision
 
 
@@ -506,9 +487,6 @@ class _Nodes:
 
     def __init__(self, endpoints: Sequence[str], curve: Mapping[str, str] | None) -> None:
         self.endpoints = list(endpoints)
-        self.is_current_node_old = False
-        """Whether it has rejected a poll as an older release does. A new connection resets this, because the node may
-        have been upgraded."""
         self.curve = curve
         self._idle_connections: dict[str, _Connection] = {}
         """By endpoint: the connections that await no response. Only they can be reused."""
@@ -524,7 +502,6 @@ class _Nodes:
 
     def move_to_next(self) -> None:
         self.endpoints.append(self.endpoints.pop(0))
-        self.is_current_node_old = False
 
     def attempt(self, request_id: int, request: bytes, timeout_ms: int, limit_at: float) -> _Response:
         """Send a request to the current node, and return its response or the reason why there is none."""
@@ -568,7 +545,6 @@ class _Nodes:
     def _connect(self, endpoint: str) -> _Connection:
         connection = _Connection(_resolve(endpoint), self.curve)
         self._all_connections.add(connection)
-        self.is_current_node_old = False
         return connection
 
 

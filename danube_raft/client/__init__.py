@@ -4,7 +4,7 @@
     core/                                what both clients share: operations, retries, sessions, connections, watches
     aio/                                 the asyncio client
     sync/                                the synchronous client, with mostly the same module names
-    runtime/                             support for interrupts, gevent, and plain callbacks that use asyncio
+    runtime/                             support for interrupts and gevent
 
 Mirrors, connections, leases and locks need background work, which is implemented once, in `aio/`. The synchronous store
 runs that code in a thread (`sync/background.py`).

@@ -373,7 +373,7 @@ class MetaOptions(Enum):
     """`put` also returns the previous record. Has no effect on `get`."""
 
 
-# The names that releases up to 0.3.0 used. Applications import them, and pickles refer to them.
+# Aliases that the API reference lists.
 Place = QueuePosition
 Swapped = SwapResult
 Versioned = VersionedValue

@@ -153,7 +153,7 @@ class Condition(NamedTuple):
 
     @property
     def is_simple(self) -> bool:
-        """Whether this is an equality condition on a single key, the only kind that release 0.1.0 supports."""
+        """Whether this is an equality condition on a single key, which has a shorter form on the wire."""
         return self.relation == EQUAL and self.end is None
 
 
@@ -189,7 +189,7 @@ class Step(Generic[ResultT_co]):
     def to_wire(self, codec: Codec) -> WireStep:
         """Return the wire representation of the step. For internal use.
 
-        Trailing default arguments are omitted, because release 0.1.0 does not support all of them.
+        Trailing default arguments are omitted, which keeps requests and log entries small.
         """
         arguments = STEPS[self.name].omit_defaults(self.arguments, 0)
         return self.name, *[
@@ -678,12 +678,3 @@ def when(*conditions: Condition | Sequence[Condition]) -> Txn:
 
 def _as_steps(steps: tuple[Step[Any] | Txn, ...]) -> tuple[Step[Any], ...]:
     return tuple([Nested(step) if isinstance(step, Txn) else step for step in steps])
-
-
-# Pickles of steps, transactions and outcomes from releases up to 0.3.0 refer to these names.
-Value = UnencodedValue
-_number = _decode_removed_count  # also decodes an allocated ID, which has the same position
-_found_record = _decode_get
-_taken = _decode_deleted_record
-_all_taken = _decode_deleted_records
-_found = _decode_range

@@ -91,7 +91,7 @@ class MemberChangeRecord(NamedTuple):
 
 
 Change = MemberChangeRecord
-"""The name that releases up to 0.3.0 used. Pickles of the results of `member_history` refer to it."""
+"""An alias that the API reference lists."""
 
 MAX_MEMBER_HISTORY = 32
 MAX_REPLACED_CLUSTERS = 16

@@ -1,4 +1,4 @@
-"""The class names of releases up to 0.3.0 keep working, and a renamed error keeps its codes."""
+"""The aliases that the API reference lists work, and a renamed error keeps its codes."""
 
 import importlib
 import json

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from danube_raft import errors
 from danube_raft.wire import codec
 from danube_raft.wire.client import ARGS, CLIENT_ID, CONSISTENCY, MIN_REVISION, OP, SERIAL, TIMEOUT_MS
 from examples import req_client
@@ -264,22 +263,12 @@ def test_call_to_frozen_nodes_fails_soon_after_the_time_for_retries(monkeypatch,
     assert req_client.RETRY_S < client.now_s < 1.25 * req_client.RETRY_S
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_watch_reads_after_an_empty_poll_only_at_an_old_node(monkeypatch, is_old):
+def test_watch_only_polls_and_adds_the_spread_to_its_wait(monkeypatch):
     results = iter([[]] * 3 + [[[PUT, ["/a", b"1"], None]]])
-
-    def respond(request):
-        if request[OP] == "range":
-            return 0, 0, [[], None, 1]
-        if request[-1] is not True:
-            return 2, 0, [next(results), 1, False]
-        return (0, errors.InvalidArgument.code, [""]) if is_old else (2, 0, [next(results), 1, False, 1])
-
-    with closing(TimedClient(monkeypatch, respond)) as client:
+    with closing(TimedClient(monkeypatch, lambda _: (2, 0, [next(results), 1, False, 1]))) as client:
         assert next(client.watch("/", 1)) == (PUT, "/a", b"1")
-    assert [request[OP] for request in client.requests].count("range") == 3 * is_old
-    assert len(client.requests) == 4 + 4 * is_old, "an old node rejects only one poll"
-    assert client.requests[-1][ARGS + 2] == (2_000 if is_old else 2_001)
+    assert [request[OP] for request in client.requests] == ["watch_poll"] * 4
+    assert client.requests[-1][ARGS + 2] == 2_001
 
 
 def test_watch_outlasts_nodes_that_stop_late_in_its_polls(monkeypatch):

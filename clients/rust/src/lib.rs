@@ -76,13 +76,6 @@ pub use swap::{Expected, Swap};
 pub use transaction::{Condition, Outcome, Output, Step, Transaction};
 pub use watch::{Watch, WatchRequest};
 
-// Aliases that existing applications may import.
-#[doc(hidden)]
-pub use {
-    LockRequest as Locking, MirrorRequest as Mirroring, PutResult as Written, SwapResult as Swapped,
-    WatchRequest as Watching,
-};
-
 /// Compiles the examples in the README as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
@@ -97,14 +90,6 @@ mod tests {
 
     fn assert_send_sync<T: Send + Sync + 'static>() {}
     fn assert_send_future(_: impl IntoFuture<IntoFuture: Send>) {}
-
-    #[test]
-    fn legacy_type_aliases_match_the_current_types() {
-        let _: fn(Locking<'_>) -> LockRequest<'_> = |request| request;
-        let _: fn(Mirroring<'_>) -> MirrorRequest<'_> = |request| request;
-        let _: fn(Watching<'_>) -> WatchRequest<'_> = |request| request;
-        let _: fn(Written) -> SwapResult = Swapped::Yes;
-    }
 
     #[test]
     #[deny(unfulfilled_lint_expectations)]

@@ -358,7 +358,7 @@ class AsyncLease(AsyncManagedResource):
         await self._send(lease_keep_alive((self._id,)), self._renewal_timeout_ms)
 
     async def _confirm(self) -> None:
-        """Postpone LOST by the time for which the cluster's clock has paused. Nodes before 0.6.0 reject the request."""
+        """Postpone LOST by the time for which the cluster's clock has paused."""
         started_at = now_ms()
         with suppress(DanubeRaftError):
             remaining_ms = await self._send(lease_confirm(self._id), self._renewal_timeout_ms)

@@ -69,11 +69,11 @@ from danube_raft.errors import (
     InvalidArgument,
     NoConnection,
     PermissionDenied,
-    ProtocolVersion,
     Rejected,
     TooManyOperations,
     Uncertain,
 )
+from danube_raft.wire.arguments import USERS_PREFIX
 from danube_raft.wire.audit_operations import AuditOp, RevisionsBeforeOp
 from danube_raft.wire.client import LINEARIZABLE, SESSION, STALE
 from danube_raft.wire.cluster_operations import (
@@ -329,20 +329,16 @@ class AsyncMetadataStore(AsyncStoreBase):
         """
         unique_revisions = tuple(dict.fromkeys(revisions))
         records: list[AuditRecord] = []
-        with suppress(ProtocolVersion):
-            for start in range(0, len(unique_revisions), MAX_AUDIT_REVISIONS):
-                op = AuditOp(revisions=unique_revisions[start : start + MAX_AUDIT_REVISIONS])
-                rows = await self._send(build_request(op, lambda result: result.rows), consistency)
-                records += [as_named_tuple(AuditRecord, row) for row in rows]
+        for start in range(0, len(unique_revisions), MAX_AUDIT_REVISIONS):
+            op = AuditOp(revisions=unique_revisions[start : start + MAX_AUDIT_REVISIONS])
+            rows = await self._send(build_request(op, lambda result: result.rows), consistency)
+            records += [as_named_tuple(AuditRecord, row) for row in rows]
         return {record.revision: record for record in records}
 
     async def revisions_before(self, time_ms: int, *, consistency: Consistency = None) -> RevisionsBefore:
         """Find the revision that was current just before the Unix time `time_ms`, among those that `audit` returns."""
         request = build_request(RevisionsBeforeOp(time_ms=time_ms), lambda result: RevisionsBefore(*result))
-        try:
-            return await self._send(request, consistency)
-        except ProtocolVersion:
-            return RevisionsBefore(earliest=None, latest=None)
+        return await self._send(request, consistency)
 
     # ---------------------------------------------------------------- writes
 
@@ -415,7 +411,7 @@ class AsyncMetadataStore(AsyncStoreBase):
         except TooManyOperations:
             if atomic:
                 raise
-        # Older nodes reject `in_steps`. After this error, the cluster has none.
+        # Nodes of 0.11.0 reject `in_steps`. After this error, the cluster has none.
         return await self._send(build_request(op._replace(in_steps=True), lambda result: result.removed_count))
 
     async def compare_and_swap(
@@ -460,7 +456,7 @@ class AsyncMetadataStore(AsyncStoreBase):
     async def advance_counter(self, counter: str, last_id: int) -> int:
         """Skip the IDs of the named counter up to `last_id`, and return its value, which never decreases.
 
-        `last_id` is at most 2^52. Raises `ProtocolVersion` below feature level 6.
+        `last_id` is at most 2^52.
         """
         op = AdvanceCounterOp(counter=counter, last_id=last_id)
         return await self._send(build_request(op, lambda result: result.last_id))
@@ -736,12 +732,7 @@ class AsyncMetadataStore(AsyncStoreBase):
         leases: list[LeaseInfo] = []
         first_id: int | None = 0
         while first_id is not None:
-            try:
-                page = await self._send(operation.lease_list(first_id))
-            except Rejected as error:
-                if operation.is_end_of_lease_list(first_id, error):
-                    break
-                raise
+            page = await self._send(operation.lease_list(first_id))
             leases += page
             first_id = operation.next_lease_page_first_id(first_id, page)
         return leases
@@ -876,7 +867,7 @@ class AsyncMetadataStore(AsyncStoreBase):
             endpoint: The node that fetches the report. Defaults to any node.
 
         Raises:
-            Timeout: The member did not respond. Members of release 0.3.0 and older never do.
+            Timeout: The member did not respond.
         """
         request = build_request(MemberReportOp(node_id, report), lambda result: result.report)
         return await self._send(request, endpoint=endpoint)
@@ -1097,14 +1088,11 @@ class AsyncMetadataStore(AsyncStoreBase):
             A dict by user name. Each user has `admin`, `read`, `write` and `keys` (the public key of each key owner).
             `roles`, `has_password` and `snapshot` are present only for users that have them.
         """
-        status = await self.status()
-        if operation.supports_roles(status):
-            with suppress(PermissionDenied):
-                return await self._send(operation.user_list(name))
+        with suppress(PermissionDenied):
+            return await self._send(operation.user_list(name))
 
-        prefix = operation.user_records_prefix(status)
-        records = await self._list_records(RangeOp(prefix=prefix), consistency=None)
-        users = {record.key.removeprefix(prefix): JSON.decode(record.raw or b"{}") for record in records}
+        records = await self._list_records(RangeOp(prefix=USERS_PREFIX), consistency=None)
+        users = {record.key.removeprefix(USERS_PREFIX): JSON.decode(record.raw or b"{}") for record in records}
         return {user_name: user for user_name, user in users.items() if name in ("", user_name)}
 
     async def create_user(self, name: str, password: str | bytes | None = None) -> None:
@@ -1164,8 +1152,7 @@ class AsyncMetadataStore(AsyncStoreBase):
             read: A path, or a sequence of paths, that the user may read.
             write: A path, or a sequence of paths, that the user may read and write.
             admin: Make the user an admin.
-            snapshot: Allow the user to save snapshots, which contain all keys, values and password hashes. Needs
-                feature level 4.
+            snapshot: Allow the user to save snapshots, which contain all keys, values and password hashes.
 
         Returns:
             The revision of the change.
@@ -1201,9 +1188,6 @@ class AsyncMetadataStore(AsyncStoreBase):
             The permissions of each role, by role name. A permission has `access`, `key` and `end`, in the form that
             `grant_permission` accepts.
         """
-        status = await self.status()
-        if not operation.supports_roles(status):
-            return {}
         return await self._send(operation.role_list(role))
 
     async def add_role(self, role: str) -> None:
@@ -1269,9 +1253,6 @@ class AsyncMetadataStore(AsyncStoreBase):
         """Return the `limit` prefixes that use most of the quota, largest first.
 
         This reads the size of every key in small pages, so the result is approximate while keys change.
-
-        Raises:
-            ProtocolVersion: The node runs release 0.7.0 or older.
         """
         ranking = await self._rank_prefixes(limit, consistency)
         return ranking.result()
@@ -1287,13 +1268,13 @@ class AsyncMetadataStore(AsyncStoreBase):
             request = operation.key_sizes(page.next_start, page.next_start_revision)
 
     async def set_quota(self, quota_bytes: int) -> QuotaStatus:
-        """Change the quota on all nodes. Needs feature level 4.
+        """Change the quota on all nodes.
 
         A quota below the current size discards nothing. Writes that need space then fail with `NoSpace`, while reads
         and deletes continue.
 
         Args:
-            quota_bytes: The new quota, from 1 MiB to 1024 GiB. More than 8 GiB needs feature level 5.
+            quota_bytes: The new quota, from 1 MiB to 1024 GiB.
 
         Returns:
             The new and the previous quota, and the size of the store at the change.
@@ -1306,7 +1287,7 @@ class AsyncMetadataStore(AsyncStoreBase):
     # ---------------------------------------------------------------- copies of user records
 
     async def disable_user_copies(self) -> int:
-        """Stop copying user records to `/users/`, and delete the existing copies. Needs feature level 4.
+        """Stop copying user records to `/users/`, and delete the existing copies.
 
         A cluster at feature level 10 has no copies, so the call changes nothing there.
 

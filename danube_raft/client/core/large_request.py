@@ -2,7 +2,7 @@
 
 A node cannot respond to a frame that is too large for it, or to an array that is too long: the client would see only a
 lost connection or a timeout. So each attempt of a large request first queries the status of its node. Nothing is
-cached, because the query costs little compared with the request. Releases that report no limits have the defaults.
+cached, because the query costs little compared with the request.
 """
 
 from __future__ import annotations

@@ -28,8 +28,8 @@ from danube_raft.client.record import (
 )
 from danube_raft.client.transaction import Key, Outcome, Txn, check_lease_choice, when
 from danube_raft.client.value import JSON, Codec
-from danube_raft.errors import InvalidArgument, LeaseNotFound, ProtocolVersion, Rejected, Uncertain
-from danube_raft.wire import arguments, features
+from danube_raft.errors import InvalidArgument, LeaseNotFound, Uncertain
+from danube_raft.wire import arguments
 from danube_raft.wire.byte_key import prefix_end, to_key, to_plain_string
 from danube_raft.wire.cluster_operations import (
     ChangeMembersOp,
@@ -83,7 +83,7 @@ from danube_raft.wire.lease_operations import (
 )
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID, MAX_INTEGER, MAX_LEASE_ID
 from danube_raft.wire.passwords import hash_password
-from danube_raft.wire.status import MemberChangeProgress, NodeStatus, QuotaStatus
+from danube_raft.wire.status import MemberChangeProgress, QuotaStatus
 from danube_raft.wire.transactions import TxnOp
 from danube_raft.wire.user_operations import (
     PermissionRow,
@@ -279,11 +279,6 @@ def next_lease_page_first_id(first_id: int, page: list[LeaseInfo]) -> int | None
     return None
 
 
-def is_end_of_lease_list(first_id: int, error: Rejected) -> bool:
-    """Whether a page was rejected only because the cluster is below feature level 3, and has no such lease IDs."""
-    return first_id >= FIRST_NEGATIVE_LEASE_ID and isinstance(error, InvalidArgument | ProtocolVersion)
-
-
 def encode_lock_value(codec: Codec, value: Any) -> bytes:
     """Encode the value of a lock's key."""
     # With JSON, None is stored as null, because an empty value could not be decoded. Other codecs may not encode None.
@@ -322,12 +317,6 @@ def get(codec: Codec, key: str | bytes, revision: int | None) -> Request[Record 
         return None if fields is None else Record.of(fields, codec)
 
     return new_tuple(Request, (op.declaration.name, op.to_wire(), decode))
-
-
-def user_records_prefix(status: NodeStatus) -> str:
-    """Return the key prefix of the user records, which depends on the feature level in the node's status."""
-    has_reserved_keys = status.get("feature_level", features.BASE) >= features.RESERVED_KEYS
-    return arguments.USERS_PREFIX if has_reserved_keys else arguments.LEGACY_USERS_PREFIX
 
 
 def empty_read() -> Request[None]:
@@ -391,7 +380,7 @@ class SnapshotInfo(NamedTuple):
 
 
 SavedMeta = SnapshotInfo
-"""The name that releases up to 0.3.0 used. Pickles refer to it."""
+"""An alias that the API reference lists."""
 
 
 def snapshot_take(index: int) -> Request[tuple[int, SnapshotInfo | None]]:
@@ -475,11 +464,6 @@ def user_set(name: str, read: Paths, write: Paths, admin: bool, snapshot: bool =
 
 def _to_path_tuple(paths: Paths) -> tuple[str, ...]:
     return (paths,) if isinstance(paths, str) else tuple(paths)
-
-
-def supports_roles(status: NodeStatus) -> bool:
-    """Whether the feature level in the node's status supports roles and passwords."""
-    return status.get("feature_level", features.BASE) >= features.ACCOUNTS
 
 
 def password_request(

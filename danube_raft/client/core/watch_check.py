@@ -128,7 +128,7 @@ class WatchCheck:
             self._abandon()
 
     def on_heartbeat(self, reply: wire.WireReply, now: float) -> None:
-        """Process a heartbeat. If the node rejects the request, as an older release does, the checks continue."""
+        """Process a heartbeat. If the node rejects the request, the checks continue."""
         if self._group is not None and self._is_success(reply):
             elapsed_ms, interval_ms = WatchHeartbeatOp.read_result(reply[wire.REPLY_RESULT :])
             self._endpoints.pacing.record_interval(interval_ms, now)

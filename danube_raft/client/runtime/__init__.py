@@ -2,5 +2,4 @@
 
 claim, claim_lock, shield, with_block                                interrupts, such as Ctrl-C, at any line
 poller, executor, greenlet_wait, greenlet_callbacks, native_thread   gevent
-loop_fallback                                                        plain callbacks that use asyncio
 """

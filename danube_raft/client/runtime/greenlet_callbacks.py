@@ -7,7 +7,6 @@ One queue provides the order that the loop provides without gevent:
 - Callbacks run one at a time, in the order in which they were scheduled.
 - The result of a job follows all earlier callbacks, so none of them runs after `close` has returned.
 - At most MAX_PENDING_CALLBACKS are pending. The loop then blocks until all have run.
-- A callback that uses the loop, for example to create a task, pauses the loop until the callback returns.
 
 This module needs gevent, so it is imported on demand.
 """
@@ -18,7 +17,6 @@ import asyncio
 import contextvars
 import logging
 import os
-import queue
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -28,14 +26,12 @@ import gevent
 
 from danube_raft.client.core.callback import CallbackTimer
 from danube_raft.client.runtime.greenlet_wait import GreenletInbox
-from danube_raft.client.runtime.loop_fallback import call_with_loop_fallback
 from danube_raft.client.runtime.poller import Inbox, new_native_inbox
 from danube_raft.errors import Rejected
 
 MAX_PENDING_CALLBACKS = 1_024
 CALLS_PER_HUB_YIELD = 64
 """A steady stream of changes must not starve the other greenlets."""
-PAUSE_POLL_S = 0.005
 
 
 def _find_application_hub() -> Any:
@@ -59,10 +55,6 @@ class GreenletCallbacks(CallbackTimer):
         """The pending calls, followed by None once the loop has stopped."""
         self._scheduled_count = 0
         self._finished_count = 0
-        self._drain_count = 0
-        """The loop is blocked until this many calls have finished."""
-        self._resume_queue: Inbox[None] | None = None
-        """Resumes the loop, if the running callback has paused it."""
         self.greenlet: object = None
         """The greenlet that runs the calls, once it has started."""
         _find_application_hub().loop.run_callback_threadsafe(gevent.spawn, self._run_calls, os.getpid())
@@ -84,7 +76,7 @@ class GreenletCallbacks(CallbackTimer):
         def call_and_report(argument: Any) -> None:
             failure: BaseException | None = None
             try:
-                self._call(loop, callback, argument)
+                callback(argument)
             except KeyboardInterrupt:
                 failure = Rejected("the first call of on_change was interrupted")
                 raise
@@ -110,43 +102,11 @@ class GreenletCallbacks(CallbackTimer):
         self._calls.put(None)
 
     def _invoke(self, callback: Callable[[Any], object], argument: Any) -> None:
-        self._enqueue(
-            partial(contextvars.copy_context().run, self._call, asyncio.get_running_loop(), callback, argument)
-        )
+        self._enqueue(partial(contextvars.copy_context().run, callback, argument))
         if self._scheduled_count - self._finished_count >= MAX_PENDING_CALLBACKS:
             drained: Inbox[None] = new_native_inbox()
-            self._drain_count = self._scheduled_count
             self._enqueue(partial(drained.put, None))
             drained.get()
-
-    def _call(self, loop: asyncio.AbstractEventLoop, callback: Callable[[Any], object], argument: Any) -> None:
-        try:
-            call_with_loop_fallback(partial(self._pause_loop, loop), callback, argument)
-        finally:
-            if self._resume_queue is not None:
-                self._resume_queue.put(None)
-                self._resume_queue = None
-
-    def _pause_loop(self, loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop:
-        """Return the loop once its thread is blocked, because a loop is not thread-safe."""
-        if self._resume_queue is not None:
-            return loop
-        paused: Inbox[None] = new_native_inbox()
-        resume_queue: Inbox[None] = new_native_inbox()
-        self._resume_queue = resume_queue
-
-        def pause() -> None:
-            paused.put(None)
-            resume_queue.get()
-
-        loop.call_soon_threadsafe(pause)
-        while self._finished_count >= self._drain_count and not loop.is_closed():
-            with suppress(queue.Empty):
-                paused.get(timeout=PAUSE_POLL_S)
-                break
-            # A task may be waiting for another greenlet.
-            gevent.sleep(PAUSE_POLL_S)
-        return loop
 
     def _enqueue(self, call: Callable[[], object]) -> None:
         self._scheduled_count += 1

@@ -37,7 +37,6 @@ from gevent.selectors import GeventSelector
 from danube_raft.client.core.callback import CallbackTimer
 from danube_raft.client.runtime.executor import run_blocking
 from danube_raft.client.runtime.greenlet_callbacks import GreenletCallbacks
-from danube_raft.client.runtime.loop_fallback import BackgroundLoop
 from danube_raft.client.runtime.poller import Inbox, new_native_inbox
 from danube_raft.greenlets import destroy_hub
 
@@ -51,7 +50,7 @@ _start_native_thread = monkey.get_original("_thread", "start_new_thread")
 _get_native_thread_id = monkey.get_original("_thread", "get_ident")
 
 
-class _NativeThreadLoop(BackgroundLoop):
+class _NativeThreadLoop(asyncio.SelectorEventLoop):
     """An event loop without a thread pool, whose workers the main thread could not join at exit from another hub."""
 
     def __init__(self) -> None:

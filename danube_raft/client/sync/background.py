@@ -11,8 +11,8 @@ that client.
 Callers take no lock, because a signal handler may interrupt a caller anywhere and use the thread itself. They
 start, stop and wake the thread in shielded code (`runtime/shield.py`), because asyncio is not safe against interrupts.
 
-Callbacks run in this thread. The loop is hidden from plain functions (`runtime/loop_fallback.py`), because libraries
-such as Django reject blocking calls wherever a loop runs. Under gevent, see `runtime/native_thread.py`.
+Callbacks run in this thread. The loop is hidden from plain functions, because libraries such as Django reject blocking
+calls wherever a loop runs. Under gevent, see `runtime/native_thread.py`.
 
 The thread does not run in a forked process, or during interpreter shutdown, when Python stops threads before it
 collects the remaining objects. If one of those objects closes a lease, the lease is revoked without the thread.
@@ -39,7 +39,6 @@ from danube_raft.client.core.callback import CallbackTimer, get_callback_timer, 
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.operation import lease_revoke
 from danube_raft.client.core.session import ClientSession
-from danube_raft.client.runtime.loop_fallback import BackgroundLoop, HiddenLoopCallbacks
 from danube_raft.client.runtime.poller import Inbox, new_inbox
 from danube_raft.client.runtime.shield import (
     can_wait_for_thread,
@@ -123,12 +122,31 @@ class LoopThread(Protocol):
         """Runs the application's callbacks where they see no running loop."""
 
 
+class _HiddenLoopCallbacks(CallbackTimer):
+    """Runs callbacks in the thread of the loop, while no loop seems to run there."""
+
+    def _invoke(self, callback: Callable[[Any], object], argument: Any) -> None:
+        loop = asyncio.get_running_loop()
+        task = asyncio.current_task()
+        # Since Python 3.14, a task that is still entered keeps the callback from running a loop of its own.
+        if task is not None:
+            asyncio._leave_task(loop, task)
+        asyncio._set_running_loop(None)
+        try:
+            callback(argument)
+        finally:
+            asyncio._set_running_loop(loop)
+            if task is not None:
+                asyncio._enter_task(loop, task)
+
+
 class _StandardThread:
     """The `LoopThread` of an application that gevent has not patched."""
 
     def __init__(self, run_loop: Callable[[asyncio.AbstractEventLoop], None]) -> None:
-        self.loop: asyncio.AbstractEventLoop = BackgroundLoop()
-        self.callbacks = HiddenLoopCallbacks()
+        # The default loop of Windows cannot wait for the sockets of ZeroMQ.
+        self.loop: asyncio.AbstractEventLoop = asyncio.SelectorEventLoop()
+        self.callbacks = _HiddenLoopCallbacks()
         self._thread = threading.Thread(target=run_loop, args=(self.loop,), name="danube-raft-background", daemon=True)
         try:
             self._thread.start()
@@ -150,7 +168,7 @@ def _start_loop_thread(run_loop: Callable[[asyncio.AbstractEventLoop], None]) ->
         return _StandardThread(run_loop)
     from danube_raft.client.runtime.native_thread import NativeThread  # noqa: PLC0415 -- it needs gevent
 
-    callbacks = None if is_patched("_thread") else HiddenLoopCallbacks()
+    callbacks = None if is_patched("_thread") else _HiddenLoopCallbacks()
     return NativeThread(run_loop, callbacks)
 
 

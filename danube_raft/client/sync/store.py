@@ -63,11 +63,11 @@ from danube_raft.errors import (
     InvalidArgument,
     NoConnection,
     PermissionDenied,
-    ProtocolVersion,
     Rejected,
     TooManyOperations,
     Uncertain,
 )
+from danube_raft.wire.arguments import USERS_PREFIX
 from danube_raft.wire.audit_operations import AuditOp, RevisionsBeforeOp
 from danube_raft.wire.client import LINEARIZABLE, SESSION, STALE
 from danube_raft.wire.cluster_operations import (
@@ -321,20 +321,16 @@ class MetadataStore(StoreBase):
         """
         unique_revisions = tuple(dict.fromkeys(revisions))
         records: list[AuditRecord] = []
-        with suppress(ProtocolVersion):
-            for start in range(0, len(unique_revisions), MAX_AUDIT_REVISIONS):
-                op = AuditOp(revisions=unique_revisions[start : start + MAX_AUDIT_REVISIONS])
-                rows = self._send(build_request(op, lambda result: result.rows), consistency)
-                records += [as_named_tuple(AuditRecord, row) for row in rows]
+        for start in range(0, len(unique_revisions), MAX_AUDIT_REVISIONS):
+            op = AuditOp(revisions=unique_revisions[start : start + MAX_AUDIT_REVISIONS])
+            rows = self._send(build_request(op, lambda result: result.rows), consistency)
+            records += [as_named_tuple(AuditRecord, row) for row in rows]
         return {record.revision: record for record in records}
 
     def revisions_before(self, time_ms: int, *, consistency: Consistency = None) -> RevisionsBefore:
         """Find the revision that was current just before the Unix time `time_ms`, among those that `audit` returns."""
         request = build_request(RevisionsBeforeOp(time_ms=time_ms), lambda result: RevisionsBefore(*result))
-        try:
-            return self._send(request, consistency)
-        except ProtocolVersion:
-            return RevisionsBefore(earliest=None, latest=None)
+        return self._send(request, consistency)
 
     # ---------------------------------------------------------------- writes
 
@@ -407,7 +403,7 @@ class MetadataStore(StoreBase):
         except TooManyOperations:
             if atomic:
                 raise
-        # Older nodes reject `in_steps`. After this error, the cluster has none.
+        # Nodes of 0.11.0 reject `in_steps`. After this error, the cluster has none.
         return self._send(build_request(op._replace(in_steps=True), lambda result: result.removed_count))
 
     def compare_and_swap(
@@ -452,7 +448,7 @@ class MetadataStore(StoreBase):
     def advance_counter(self, counter: str, last_id: int) -> int:
         """Skip the IDs of the named counter up to `last_id`, and return its value, which never decreases.
 
-        `last_id` is at most 2^52. Raises `ProtocolVersion` below feature level 6.
+        `last_id` is at most 2^52.
         """
         op = AdvanceCounterOp(counter=counter, last_id=last_id)
         return self._send(build_request(op, lambda result: result.last_id))
@@ -728,12 +724,7 @@ class MetadataStore(StoreBase):
         leases: list[LeaseInfo] = []
         first_id: int | None = 0
         while first_id is not None:
-            try:
-                page = self._send(operation.lease_list(first_id))
-            except Rejected as error:
-                if operation.is_end_of_lease_list(first_id, error):
-                    break
-                raise
+            page = self._send(operation.lease_list(first_id))
             leases += page
             first_id = operation.next_lease_page_first_id(first_id, page)
         return leases
@@ -868,7 +859,7 @@ class MetadataStore(StoreBase):
             endpoint: The node that fetches the report. Defaults to any node.
 
         Raises:
-            Timeout: The member did not respond. Members of release 0.3.0 and older never do.
+            Timeout: The member did not respond.
         """
         request = build_request(MemberReportOp(node_id, report), lambda result: result.report)
         return self._send(request, endpoint=endpoint)
@@ -1087,14 +1078,11 @@ class MetadataStore(StoreBase):
             A dict by user name. Each user has `admin`, `read`, `write` and `keys` (the public key of each key owner).
             `roles`, `has_password` and `snapshot` are present only for users that have them.
         """
-        status = self.status()
-        if operation.supports_roles(status):
-            with suppress(PermissionDenied):
-                return self._send(operation.user_list(name))
+        with suppress(PermissionDenied):
+            return self._send(operation.user_list(name))
 
-        prefix = operation.user_records_prefix(status)
-        records = self._list_records(RangeOp(prefix=prefix), consistency=None)
-        users = {record.key.removeprefix(prefix): JSON.decode(record.raw or b"{}") for record in records}
+        records = self._list_records(RangeOp(prefix=USERS_PREFIX), consistency=None)
+        users = {record.key.removeprefix(USERS_PREFIX): JSON.decode(record.raw or b"{}") for record in records}
         return {user_name: user for user_name, user in users.items() if name in ("", user_name)}
 
     def create_user(self, name: str, password: str | bytes | None = None) -> None:
@@ -1154,8 +1142,7 @@ class MetadataStore(StoreBase):
             read: A path, or a sequence of paths, that the user may read.
             write: A path, or a sequence of paths, that the user may read and write.
             admin: Make the user an admin.
-            snapshot: Allow the user to save snapshots, which contain all keys, values and password hashes. Needs
-                feature level 4.
+            snapshot: Allow the user to save snapshots, which contain all keys, values and password hashes.
 
         Returns:
             The revision of the change.
@@ -1191,9 +1178,6 @@ class MetadataStore(StoreBase):
             The permissions of each role, by role name. A permission has `access`, `key` and `end`, in the form that
             `grant_permission` accepts.
         """
-        status = self.status()
-        if not operation.supports_roles(status):
-            return {}
         return self._send(operation.role_list(role))
 
     def add_role(self, role: str) -> None:
@@ -1257,9 +1241,6 @@ class MetadataStore(StoreBase):
         """Return the `limit` prefixes that use most of the quota, largest first.
 
         This reads the size of every key in small pages, so the result is approximate while keys change.
-
-        Raises:
-            ProtocolVersion: The node runs release 0.7.0 or older.
         """
         ranking = self._rank_prefixes(limit, consistency)
         return ranking.result()
@@ -1275,13 +1256,13 @@ class MetadataStore(StoreBase):
             request = operation.key_sizes(page.next_start, page.next_start_revision)
 
     def set_quota(self, quota_bytes: int) -> QuotaStatus:
-        """Change the quota on all nodes. Needs feature level 4.
+        """Change the quota on all nodes.
 
         A quota below the current size discards nothing. Writes that need space then fail with `NoSpace`, while reads
         and deletes continue.
 
         Args:
-            quota_bytes: The new quota, from 1 MiB to 1024 GiB. More than 8 GiB needs feature level 5.
+            quota_bytes: The new quota, from 1 MiB to 1024 GiB.
 
         Returns:
             The new and the previous quota, and the size of the store at the change.
@@ -1294,7 +1275,7 @@ class MetadataStore(StoreBase):
     # ---------------------------------------------------------------- copies of user records
 
     def disable_user_copies(self) -> int:
-        """Stop copying user records to `/users/`, and delete the existing copies. Needs feature level 4.
+        """Stop copying user records to `/users/`, and delete the existing copies.
 
         A cluster at feature level 10 has no copies, so the call changes nothing there.
 

@@ -48,7 +48,7 @@ class CallDriver:
         self.call.receive(fields, self.now)
 
     def report_limits(self, **status):
-        """Reply to the query that is due. A node of an earlier release reports no limits."""
+        """Reply to the query that is due. A limit that is omitted has its default."""
         query = self.send()
         assert query[wire.OP] == "status"
         self.reply(query, 0, status)

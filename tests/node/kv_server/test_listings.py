@@ -86,7 +86,7 @@ def test_lock_list_is_rejected_before_catch_up(tmp_path):
     assert node.replies(1)[0][0] == NoLeader.code
 
 
-def test_lease_list_page_ends_before_ids_too_large_for_old_clients():
+def test_lease_list_page_ends_before_the_next_range_of_ids():
     """A 0.1.0 client cannot request a page beyond that ID. Backups use lease 2^53, and etcd clients higher IDs."""
     node = node_with_leases(1)
     node.machine.feature_level = 3

@@ -1,4 +1,4 @@
-"""A program whose synchronous callbacks use asyncio and Django. Arguments: the endpoint, a seed, and `gevent` or not.
+"""A program whose callbacks use asyncio and Django. Arguments: the endpoint, a seed, and `gevent` or not.
 
 It tries each action alone and then random sequences of actions, in the first call of `on_change`, in a later call and
 in a listener. Each action must record its name exactly once per call. It prints one line per sequence.
@@ -14,16 +14,11 @@ if "gevent" in sys.argv:
     monkey.patch_all()
 
 import asyncio
-import contextvars
 import logging
 import os
 import random
-import threading
 import time
-from asyncio import create_task
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
-from functools import partial
 
 import django
 from asgiref.sync import async_to_sync
@@ -34,7 +29,6 @@ from django.db import connection
 from danube_raft import MetadataStore, State
 
 LIMIT_S = 20
-GETTERS = asyncio.get_running_loop, asyncio.events.get_running_loop
 
 settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})
 django.setup()
@@ -65,17 +59,11 @@ async def use_executor(name):
         await asyncio.get_running_loop().run_in_executor(executor, records.append, name)
 
 
-def create_task_in_block(name):
-    with nullcontext():
-        return create_task(record(name))
-
-
-def get_loop_in_block(name):
+def expect_no_loop(name):
     try:
-        with nullcontext():
-            return asyncio.get_running_loop().create_task(record(name))
-    except Exception as error:  # noqa: BLE001 -- as an application logs any error
-        failures.append(error)
+        asyncio.get_running_loop()
+    except RuntimeError:
+        records.append(name)
 
 
 def get_or_create_loop(name):
@@ -89,84 +77,20 @@ def get_or_create_loop(name):
     loop.close()
 
 
-def run_in_any_loop(name, should_close=False, wrap=lambda _, coroutine: coroutine):
-    try:
-        loop = asyncio.get_event_loop()
-    except Exception:  # noqa: BLE001 -- the idiom under test
-        loop = asyncio.new_event_loop()
-        asyncio.set_event_loop(loop)
-    count = records.count(name)
-    loop.run_until_complete(wrap(loop, record(name)))
-    assert records.count(name) == count + 1
-    asyncio.set_event_loop(None)
-    if should_close:
-        loop.run_until_complete(loop.shutdown_asyncgens())
-        loop.run_until_complete(loop.shutdown_default_executor())
-        loop.close()
-
-
-async def await_task(loop, coroutine):
-    await loop.create_task(coroutine)
-
-
-def leave_task_behind(name):
-    async def record_later():
-        await asyncio.sleep(0.02)
-        records.append(name)
-
-    async def start(loop):
-        return loop.create_task(record_later())
-
-    asyncio.get_event_loop().run_until_complete(start(asyncio.get_event_loop()))
-
-
-def check_other_thread(name):
-    def try_to_create_task():
-        try:
-            create_task(None).cancel()
-        except RuntimeError:
-            records.append(name)
-
-    thread = threading.Thread(target=contextvars.copy_context().run, args=(try_to_create_task,))
-    thread.start()
-    thread.join()
-
-
-def check_task_starts_later(name):
-    task = create_task(asyncio.sleep(0))
-    store.revision()
-    records.append("an early task" if task.done() else name)
-
-
 ACTIONS = {
-    "create_task": lambda name: asyncio.create_task(record(name)),
-    "create_task in a block": create_task_in_block,
-    "ensure_future": lambda name: asyncio.ensure_future(record(name)),
-    "gather": lambda name: asyncio.gather(asyncio.sleep(0)).add_done_callback(lambda _: records.append(name)),
-    "get_running_loop": lambda name: asyncio.get_running_loop().create_task(record(name)),
-    "get_running_loop in a block": get_loop_in_block,
-    "get_event_loop": lambda name: asyncio.get_event_loop().call_later(0.001, records.append, name),
-    "run_coroutine_threadsafe": lambda name: asyncio.run_coroutine_threadsafe(record(name), asyncio.get_event_loop()),
-    "to_thread": lambda name: create_task(asyncio.to_thread(records.append, name)),
-    "executor": lambda name: create_task(use_executor(name)),
-    "task starts later": check_task_starts_later,
-    "Django protects tasks": lambda name: create_task(query_in_task(name)),
-    "other threads get no loop": check_other_thread,
+    "no loop": expect_no_loop,
     "Django": query,
     "asyncio.run": lambda name: asyncio.run(record(name)),
     "async_to_sync": lambda name: async_to_sync(record)(name),  # noqa: PLW0108 -- created inside the callback
     "get or create a loop": get_or_create_loop,
-    "except Exception": run_in_any_loop,
-    "except Exception, then close": lambda name: run_in_any_loop(name, should_close=True),
 }
-WRAPPERS = {
-    "gather": lambda _, coroutine: asyncio.gather(asyncio.gather(coroutine), asyncio.sleep(0.001)),
-    "create_task": lambda loop, coroutine: loop.create_task(coroutine),
-    "wait": lambda _, coroutine: asyncio.wait([asyncio.ensure_future(coroutine)], timeout=LIMIT_S / 10),
-    "wait_for": lambda _, coroutine: asyncio.wait_for(asyncio.gather(coroutine), None),
-    "an inner task": await_task,
+ASYNC_ACTIONS = {
+    "async def": record,
+    "create_task": lambda name: asyncio.create_task(record(name)),
+    "to_thread": lambda name: asyncio.to_thread(records.append, name),
+    "executor": use_executor,
+    "Django protects tasks": query_in_task,
 }
-ACTIONS |= {f"except Exception, {name}": partial(run_in_any_loop, wrap=wrap) for name, wrap in WRAPPERS.items()}
 
 
 def check_sequence(names):
@@ -177,13 +101,9 @@ def check_sequence(names):
 
     async def async_callback(argument):
         if argument not in (State.CONNECTED, State.SUSPENDED):
-            await record("async def")
+            await ASYNC_ACTIONS[names[0]](names[0])
 
-    def leaving_callback(argument):
-        if argument not in (State.CONNECTED, State.SUSPENDED):
-            leave_task_behind("task left behind")
-
-    check_callback({"async def": async_callback, "task left behind": leaving_callback}.get(names[0], callback), names)
+    check_callback(async_callback if names[0] in ASYNC_ACTIONS else callback, names)
 
 
 def check_callback(callback, names):
@@ -203,7 +123,7 @@ def check_callback(callback, names):
 
 logging.getLogger("asyncio").addFilter(lambda entry: entry.exc_info and failures.append(entry.exc_info[1]))
 generator = random.Random(int(sys.argv[2]))
-sequences = [[name] for name in ACTIONS] + [["Django", "create_task", "Django"], ["async def"], ["task left behind"]]
+sequences = [[name] for name in ACTIONS | ASYNC_ACTIONS]
 with MetadataStore(sys.argv[1], timeout_ms=1_000 * LIMIT_S) as store:
     for sequence in sequences + [generator.choices(list(ACTIONS), k=6) for _ in range(3)]:
         try:
@@ -211,4 +131,3 @@ with MetadataStore(sys.argv[1], timeout_ms=1_000 * LIMIT_S) as store:
             print(f"{' + '.join(sequence)}: ok")
         except Exception as error:  # noqa: BLE001 -- the test shows the output
             print(f"{' + '.join(sequence)}: {error!r}")
-assert (asyncio.get_running_loop, asyncio.events.get_running_loop) == GETTERS

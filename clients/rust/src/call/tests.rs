@@ -138,7 +138,7 @@ impl Harness {
         self.call.receive(response, self.now)
     }
 
-    /// Responds to the query that is due. A node of an earlier release reports no limits.
+    /// Responds to the query that is due. A limit that is omitted has its default.
     fn report_limits(&mut self, max_request_bytes: Option<usize>) -> Result<()> {
         let query = self.send();
         assert_eq!(query.fields[1].as_str(), Some("status"));

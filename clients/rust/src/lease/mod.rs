@@ -275,7 +275,7 @@ impl SharedLease {
         }
     }
 
-    /// Postpones the loss by the time for which the cluster's clock has paused. Nodes before 0.6.0 reject the request.
+    /// Postpones the loss by the time for which the cluster's clock has paused.
     async fn confirm(&self) -> Result<()> {
         let started_at = uptime();
         let arguments = vec![self.lease_id.id.into()];

@@ -151,7 +151,7 @@ impl NodeCheck {
     }
 
     /// Postpones the checks until the connection is lost or the stream is about to expire, and returns whether to renew
-    /// the stream. If an older node rejects the request, the checks continue.
+    /// the stream. If the node rejects the request, the checks continue.
     async fn receive_heartbeats(&self) -> bool {
         let mut inbox = Inbox::new();
         let id = self.dispatcher.session.request_id();

@@ -504,7 +504,7 @@ async fn watches_on_a_healthy_node_share_one_check_until_they_are_dropped() {
     for round in 0..3 {
         let check = await_check(&mut node, &dispatcher, 500).await;
         if round == 0 {
-            // An older node rejects this request.
+            // The checks must continue if the node rejects this request.
             let id = node.expect_request("watch_heartbeat").await.id;
             node.send(id, 1, Vec::new()).await;
         }

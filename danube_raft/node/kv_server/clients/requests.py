@@ -111,8 +111,7 @@ class ClientRequest(NamedTuple):
 
 
 BODY_FLUSH_THRESHOLD_BYTES = 1 << 20
-"""A body exceeds this size only if it has a single response. Rust clients up to 0.4.0 accept frames of 64 MiB, which an
-event with two values of the largest size almost fills."""
+"""A body exceeds this size only if it has a single response."""
 
 _FRAME_REPLY_HEADER = bytes([0x90 | (REPLY_RESULT + 4)])
 """MessagePack header of a reply with the four result fields of a watch frame."""

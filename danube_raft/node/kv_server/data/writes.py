@@ -54,10 +54,10 @@ def cached_result(machine: Machine, command: Command) -> Result:
     return machine.cached_result(command) or (Uncertain.code, machine.revision, (None,))
 
 
-def _trim_lease_page_for_old_clients(request: ClientRequest, page: LeaseListResult) -> LeaseListResult:
+def _trim_lease_page(request: ClientRequest, page: LeaseListResult) -> LeaseListResult:
     """Limit a page of leases to the IDs below 2^53 or 2^63 if it starts there, unless it is for the etcd process.
 
-    Clients of releases 0.1.0 and 0.2.0 request the next page from the last ID plus one, and fail beyond those limits.
+    The protocol guarantees this, because not every language represents larger IDs exactly.
     """
     if request.is_from_etcd_port:
         return page
@@ -143,7 +143,7 @@ class WriteService(Service):
         Encoding a thousand large responses in one iteration could exhaust memory.
         """
         if request.fields[OP] == "lease_list":
-            result = _trim_lease_page_for_old_clients(request, LeaseListOp.read_result(result))
+            result = _trim_lease_page(request, LeaseListOp.read_result(result))
         size = tuple_fields_size_bytes(result, MAX_MEASURED_RESPONSE_BYTES)
         if size > MAX_MEASURED_RESPONSE_BYTES:
             size = self._replica.config.turn_reply_max_bytes
