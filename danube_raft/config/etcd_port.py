@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.util
 import re
-import shutil
 from itertools import combinations
 
 from danube_raft.config.etcd_urls import LISTEN_SETTINGS, EtcdUrl
@@ -89,8 +88,6 @@ def _check_certificate_settings(config: Config, problems: Problems) -> None:
     with problems.guard("etcd_cert_file"):
         if not config.has_etcd_certificate and (config.etcd_key_file or config.etcd_client_ca_file):
             raise ConfigInvalid("etcd_cert_file must be set if etcd_key_file or etcd_client_ca_file is set")
-        if config.etcd_auto_tls and not config.etcd_cert_file and not shutil.which("openssl"):
-            raise ConfigInvalid("etcd_auto_tls = True needs the openssl command: install it, or set etcd_cert_file")
 
     with problems.guard():
         if config.etcd_allowed_hostnames and not config.etcd_client_ca_file:

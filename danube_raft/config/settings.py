@@ -221,8 +221,7 @@ class Config:
     etcd_allowed_hostnames: str = setting(ETCD, "",
         doc="Comma-separated host names or IP addresses. If set, a client certificate must be valid for one of them.")
     etcd_auto_tls: bool = setting(ETCD, False,
-        doc="Generate a self-signed certificate in `data_dir` if `etcd_cert_file` is not set. Requires the `openssl` "
-            "command.")
+        doc="Generate a self-signed certificate in `data_dir` if `etcd_cert_file` is not set.")
     etcd_certificate_users: bool = setting(ETCD, True,
         doc="Use the common name of a client certificate as the user name. If false, a certificate only permits the "
             "connection. Corresponds to etcd's `--client-cert-auth`.")

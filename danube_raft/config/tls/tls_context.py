@@ -248,7 +248,7 @@ def read_revoked_serials(config: Config, crl_setting: str) -> frozenset[int]:
 
 
 def _find_cas_with_shared_subject(cas: tuple[x509.Certificate, ...]) -> tuple[x509.Certificate, ...]:
-    keys_by_subject: dict[bytes, set[bytes]] = {}
+    keys_by_subject: dict[str, set[bytes]] = {}
     for ca in cas:
         keys_by_subject.setdefault(ca.subject, set()).add(ca.public_key)
     return tuple(ca for ca in cas if len(keys_by_subject[ca.subject]) > 1)

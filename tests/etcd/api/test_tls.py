@@ -261,7 +261,6 @@ async def test_unusable_revocation_list_rejects_all_until_repaired(revoking_ca, 
         assert await connect(ann) == ("host1", "ann")
 
 
-@pytest.mark.needs_tools("openssl")
 async def test_auto_tls_certificate_is_valid_and_kept_across_starts(tmp_path):
     config = Config(data_dir=str(tmp_path), etcd_listen="https://127.0.0.1:2379", etcd_auto_tls=True)
     context = ssl.create_default_context(cafile=provide_certificate(config).etcd_cert_file)
