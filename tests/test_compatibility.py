@@ -1,4 +1,4 @@
-"""What worked in a release still works: names, arguments, options, settings, routes, metrics and both protocols.
+"""What worked in a supported release still works: names, arguments, options, settings, routes, metrics and protocols.
 
 If a test here fails, restore the old name or behavior. Where users gain from the break, add it to `INTENDED_BREAKS`,
 and its step to the changelog. The surface of a release is `surface.json` in its compatibility fixture.
@@ -10,7 +10,7 @@ import re
 import pytest
 
 from tests.support.compatibility.breaking_changes import find_breaking_changes
-from tests.support.compatibility.compatibility_fixtures import CURRENT_FIXTURE, FIXTURES_DIR, released_versions
+from tests.support.compatibility.compatibility_fixtures import CURRENT_FIXTURE, interface_dirs, released_versions
 from tests.support.compatibility.surface import format_surface, surface
 
 INTENDED_BREAKS = (
@@ -44,10 +44,12 @@ def current_surface():
     return json.loads(format_surface(surface()))
 
 
-@pytest.mark.parametrize("release", released_versions())
-def test_public_api_of_each_release_is_preserved(release, current_surface):
-    released_surface = json.loads((FIXTURES_DIR / release / "surface.json").read_text())
-    changes = find_breaking_changes(release, released_surface, current_surface)
+@pytest.mark.parametrize(
+    "recording", [path for path in interface_dirs() if path.name in released_versions()], ids=lambda path: path.name
+)
+def test_public_api_of_each_release_is_preserved(recording, current_surface):
+    released_surface = json.loads((recording / "surface.json").read_text())
+    changes = find_breaking_changes(recording.name, released_surface, current_surface)
     breaking_changes = [change for change in changes if not re.search("|".join(INTENDED_BREAKS), change)]
     if breaking_changes:
         pytest.fail("\n".join(breaking_changes), pytrace=False)

@@ -239,12 +239,6 @@ def replace_operation(request: Request, operation: Operation[Any]) -> Request:
     return fields
 
 
-def operation_kind(op: Any) -> str | None:
-    """Kind of an operation; None if there is no such operation. The fake node of the released tests calls this."""
-    declaration = OPERATIONS.get(op) if type(op) is str else None
-    return None if declaration is None else declaration.kind
-
-
 @cache
 def needs_deduplication_serial(op: str) -> bool:
     """Whether a client sends this operation with a serial, so that it is applied exactly once."""

@@ -1,4 +1,4 @@
-"""Clients of one version work with nodes of the other: each release against this checkout, and the reverse."""
+"""Clients of one version work with nodes of the other: the last release against this checkout, and the reverse."""
 
 import json
 import os
@@ -27,6 +27,7 @@ from tests.support.suite.doc_pages import Shell, run_page
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
 ROOT = Path(__file__).parents[2]
+LAST_RELEASE = list(RELEASES)[-1]
 HOSTS = "host1:7750,host2:7750,host3:7750"
 """The endpoints in the pages."""
 PYTHON_GUIDES = ("python.md", "recipes.md")
@@ -102,7 +103,7 @@ $ digest
 ...
 index ...: all states agree
 """.lstrip()
-"""What every release prints with a new node of its own; `...` stands for what differs each time.
+"""What each version prints with a new node of its own; `...` stands for what differs each time.
 
 `<<<` comes before standard input.
 """
@@ -168,7 +169,7 @@ def shell_and_node(directory, release, node_release):
     run_warm(command, timeout=60, check=True, cwd=directory, env=shell.environment)
     with node:
         with node.store(key_file=directory / "admin.key") as store:
-            until(lambda: store.status().get("feature_level", 1) == node_release.feature_level, "the feature level")
+            until(lambda: store.status()["feature_level"] == node_release.feature_level, "the feature level")
         yield shell, node
 
 
@@ -192,9 +193,8 @@ def code_directories(node):
     return set(re.findall(r'File "(.*)/danube_raft/', node.log_path.read_text()))
 
 
-@pytest.mark.parametrize("version", RELEASES)
-def test_clients_of_older_releases_work_with_current_node(version, tmp_path):
-    old_release = load_release(version)
+def test_clients_of_last_release_work_with_current_node(tmp_path):
+    old_release = load_release(LAST_RELEASE)
     with shell_and_node(tmp_path, old_release, CHECKOUT) as (shell, node):
         modules = "import danube_raft, danube_raft_cli; print(danube_raft.__path__, danube_raft_cli.__path__)"
         assert shell.run("Python", sys.executable, "-c", modules).count(old_release.variables["PYTHONPATH"]) == 2
@@ -203,14 +203,12 @@ def test_clients_of_older_releases_work_with_current_node(version, tmp_path):
         # A snapshot file of a higher feature level is the only thing that old clients cannot use.
         rejection = f"error: ...{REMEDY}...\nexit code ..."
         snapshot_status = rejection if old_release.feature_level < CHECKOUT.feature_level else "...keys: 6..."
-        check_clients(old_release, shell, snapshot_status, next(docs.rglob("python.md")))
-        if (example := docs.parent / "examples/req_client.py").exists():
-            check_req_example(example, shell, node)
+        check_clients(old_release, shell, snapshot_status, docs / "build/python.md")
+        check_req_example(docs.parent / "examples/req_client.py", shell, node)
 
 
-@pytest.mark.parametrize("version", RELEASES)
-def test_current_clients_work_with_node_of_older_release(version, tmp_path, warm_cli):
-    old_release = load_release(version)
+def test_current_clients_work_with_node_of_last_release(tmp_path, warm_cli):
+    old_release = load_release(LAST_RELEASE)
     with shell_and_node(tmp_path, CHECKOUT, old_release) as (shell, node):
         assert code_directories(node) == {old_release.variables["PYTHONPATH"]}
         for name in PYTHON_GUIDES:
@@ -218,9 +216,7 @@ def test_current_clients_work_with_node_of_older_release(version, tmp_path, warm
             for level in range(old_release.feature_level + 1, CHECKOUT.feature_level + 1):
                 text = text.replace(f"```python with feature level {level}", "```python not run: needs a later node")
             (tmp_path / name).write_text(EMBEDDED_NODE_EXAMPLE.sub("", text))
-        # Feature level 2 adds the mark of the counter and a second record of the user.
-        keys = 4 if old_release.feature_level == 1 else 6
-        check_clients(CHECKOUT, shell, f"...keys: {keys}...", *(tmp_path / name for name in PYTHON_GUIDES))
+        check_clients(CHECKOUT, shell, "...keys: 6...", *(tmp_path / name for name in PYTHON_GUIDES))
         check_restore_of_leased_key(shell, node, warm_cli)
         check_req_example(ROOT / "examples/req_client.py", shell, node)
 
@@ -236,7 +232,6 @@ def check_req_example(path, shell, node):
 
 
 def check_restore_of_leased_key(shell, node, warm_cli):
-    """Earlier releases lack negative lease IDs, `keep_lease` or the limits of the history in their status."""
     with node.store(key_file=shell.directory / "admin.key") as store:
         lease = store.lease_grant(600_000)
         revision = store.put("/leased", "good", lease=lease).revision
@@ -247,7 +242,7 @@ def check_restore_of_leased_key(shell, node, warm_cli):
 
 
 @pytest.mark.parametrize("data", ["new", "0.2.0"])
-def test_clients_of_older_releases_read_watch_and_mirror_every_key(data, tmp_path, warm_cli):
+def test_clients_of_last_release_read_watch_and_mirror_every_key(data, tmp_path, warm_cli):
     """Every record that the store or its commands write is JSON. The data of 0.2.0 has an empty counter mark."""
     keys = ClusterKeys(tmp_path / "cluster.key")
     admin = str(keys.write_admin(tmp_path / "admin.key"))
@@ -265,12 +260,10 @@ def test_clients_of_older_releases_read_watch_and_mirror_every_key(data, tmp_pat
         ImportRecord(SimpleNamespace(cluster_id=lambda: 1, revision=lambda: 1, servers=["etcd:2379"]), store)
         for command in WRITING_COMMANDS:
             warm_cli.run(*command.split(), check=True, env=os.environ | client, cwd=tmp_path)
-        for version in RELEASES:
-            name = "v" + version.replace(".", "")
-            views = json.loads(run_script(load_release(version), tmp_path, READ_EVERYTHING, name, **client))
-            listed, from_now, from_start = views["listed"], views.pop("from now"), views.pop("from start")
-            assert views == dict.fromkeys(views, listed)
-            assert listed.items() <= from_start.items()
-            assert from_now.items() <= listed.items()
-            assert {f"/danube-raft/counters/{name}", f"/danube-raft/users/{name}"} <= from_now.keys()
-            assert {"/danube-raft/counters/recorded", "/danube-raft/imports/1"} <= listed.keys()
+        views = json.loads(run_script(load_release(LAST_RELEASE), tmp_path, READ_EVERYTHING, "old", **client))
+        listed, from_now, from_start = views["listed"], views.pop("from now"), views.pop("from start")
+        assert views == dict.fromkeys(views, listed)
+        assert listed.items() <= from_start.items()
+        assert from_now.items() <= listed.items()
+        assert {"/danube-raft/counters/old", "/danube-raft/users/old"} <= from_now.keys()
+        assert {"/danube-raft/counters/recorded", "/danube-raft/imports/1"} <= listed.keys()

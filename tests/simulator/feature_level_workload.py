@@ -7,8 +7,7 @@ node. The applications use:
 - Relational and range conditions, nested transactions, range deletes, and ranges with a sort order.
 - Leases with client-chosen IDs, and puts that keep the key's lease or value.
 
-`checks/transactions.py` defines what each transaction must do, and `checks/feature_levels.py` what the log may contain
-before the level rises.
+`checks/transactions.py` defines what each transaction must do.
 """
 
 from collections import Counter

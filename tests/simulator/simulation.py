@@ -50,11 +50,6 @@ from tests.simulator.checks.archive import EventArchive
 from tests.simulator.checks.exactly_once import check_exactly_once
 from tests.simulator.checks.expiries import check_expiries
 from tests.simulator.checks.facts import OperationCompleted, Violation
-from tests.simulator.checks.feature_levels import (
-    check_level_1_compatibility,
-    check_level_2_compatibility,
-    check_level_3_compatibility,
-)
 from tests.simulator.checks.key_lifetimes import check_key_lifetimes
 from tests.simulator.checks.leases import check_leases
 from tests.simulator.checks.locks import check_locks
@@ -592,9 +587,6 @@ class Simulation:
         self.login_workload.counts += check_logins(self.login_workload.exchanges, committed_entries, event_archive)
         if self.settings.quota_changes:
             self.quota_workload.counts += check_quota(committed_entries)
-        check_level_1_compatibility(committed_entries)
-        check_level_2_compatibility(committed_entries)
-        check_level_3_compatibility(committed_entries)
         check_key_lifetimes(event_archive.events)
         check_revisions(event_archive, check_transactions(operations, event_archive))
         check_locks(operations, event_archive)

@@ -35,7 +35,6 @@ from tests.simulator.checks.facts import (
     SnapshotLoadRequested,
     Violation,
 )
-from tests.simulator.checks.feature_levels import check_level_1_compatibility
 from tests.simulator.checks.key_lifetimes import check_key_lifetimes
 from tests.simulator.checks.leases import check_leases
 from tests.simulator.checks.locks import check_locks
@@ -373,9 +372,6 @@ HISTORY_VIOLATIONS = {
     "while no key had write permission": lambda: check_revocations(
         [entry(1, 1, payload("put", f"{REVOKED_USER_KEY_PREFIX}1", b"v"))],
         [READ_ONLY_USER_RECORD, (f"{REVOKED_USER_KEY_PREFIX}1", b"v", 3, 3, 1, 0, 0)],
-    ),
-    "a node of 0.1.0 cannot apply": lambda: check_level_1_compatibility(
-        [entry(1, 1, payload("txn", (), (("delete_range", "/a"),), ()))]
     ),
     "never delivered": lambda: check_watches([WATCH_WITHOUT_EVENTS], event_archive_from_commands(PUT)),
     "serves 3 watches over 2": lambda: check_no_leaked_watches(1, 3, 2),

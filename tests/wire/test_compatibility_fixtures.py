@@ -1,8 +1,7 @@
-"""Every version starts on the data of earlier ones, and understands their messages.
+"""Every version starts on the data of all releases, and understands the messages of those that it can run beside.
 
-`tests/data/RELEASE/` holds the data directory of a node of that release, and a frame of every peer message, client
-request and reply (see `compatibility_fixtures.py`). A test that fails here shows an upgrade that would lose data or
-split a cluster.
+`compatibility_fixtures.py` describes the recordings in `tests/data/RELEASE/`. A test that fails here shows an upgrade
+that would lose data or split a cluster.
 """
 
 import shutil
@@ -25,6 +24,7 @@ from tests.support.compatibility.compatibility_fixtures import (
     current_formats,
     find_modified_fixtures,
     fixture_dirs,
+    interface_dirs,
     pack_samples,
     read_frames,
     recorded_formats,
@@ -40,7 +40,7 @@ from tests.support.compatibility.converted_fixture import (
 from tests.support.etcd.hosts import DANUBE_RAFT, Hosts, encode
 from tests.support.nodes.real_node import embedded_node
 
-every_recording = pytest.mark.parametrize("recording", fixture_dirs(), ids=lambda path: path.name)
+every_recording = pytest.mark.parametrize("recording", interface_dirs(), ids=lambda path: path.name)
 
 CLIENT_CALLS = (
     lambda store: store.put("/a", 1), lambda store: store.put_with_ttl("/a", 1, 5), lambda store: store.delete("/a"),
@@ -82,18 +82,18 @@ def test_released_fixtures_are_unchanged():
 
 def test_fixture_check_reports_changed_missing_and_added_files(tmp_path):
     shutil.copy(FIXTURES_DIR / CHECKSUMS, tmp_path)
-    directory = shutil.copytree(FIXTURES_DIR / "0.1.0", tmp_path / "0.1.0")
+    directory = shutil.copytree(FIXTURES_DIR / "0.11.0", tmp_path / "0.11.0")
     (tmp_path / "9.0.0").mkdir()
     (tmp_path / "9.0.0" / "frames.txt").touch()
     assert released_versions(tmp_path) == released_versions()
-    assert [problem for problem in find_modified_fixtures(tmp_path) if "0.1.0" in problem] == []
+    assert [problem for problem in find_modified_fixtures(tmp_path) if "0.11.0" in problem] == []
     (directory / "frames.txt").write_text("")
     (directory / "node" / "format.json").unlink()
     (directory / "node" / "new").touch()
-    assert [problem.partition(":")[0] for problem in find_modified_fixtures(tmp_path) if "0.1.0" in problem] == [
-        "tests/data/0.1.0/frames.txt has changed, but 0.1.0 is released",
-        "tests/data/0.1.0/node/format.json is gone, but 0.1.0 is released",
-        "tests/data/0.1.0/node/new was added, but 0.1.0 is released",
+    assert [problem.partition(":")[0] for problem in find_modified_fixtures(tmp_path) if "0.11.0" in problem] == [
+        "tests/data/0.11.0/frames.txt has changed, but 0.11.0 is released",
+        "tests/data/0.11.0/node/format.json is gone, but 0.11.0 is released",
+        "tests/data/0.11.0/node/new was added, but 0.11.0 is released",
     ]
 
 
@@ -129,7 +129,7 @@ def test_node_serves_directory_that_a_release_converted_from_etcd(recording, tmp
 
 
 @every_recording
-def test_frames_of_every_release_are_decoded(recording):
+def test_recorded_frames_are_decoded(recording):
     result_decoders = collect_result_decoders()
     for (kind, name), frame in read_frames(recording).items():
         if kind == "peer":

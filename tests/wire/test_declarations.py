@@ -15,11 +15,24 @@ from danube_raft.wire.declarations import INTERNAL, OMITTED, WRITE, EmptyResult,
 from danube_raft.wire.key_operations import DeleteOp, PutOp, RangeOp
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.transactions import STEPS, TXN, PutStep, TxnOp, parse_step
-from tests.support.compatibility.compatibility_fixtures import fixture_dirs, released_versions
+from tests.support.compatibility.compatibility_fixtures import interface_dirs, released_versions
 from tests.support.compatibility.wire_samples import REQUESTS
 from tests.support.kv.kv_driver import Driver
 
 CLIENT_WRITES = [name for name, declaration in OPERATIONS.items() if declaration.kind == WRITE]
+FIRST_ARGUMENT_COUNTS = {
+    "request announce": 1,
+    "request compact": 1,
+    "request get": 2,
+    "request lease_grant": 1,
+    "request lease_time_to_live": 1,
+    "request range": 9,
+    "request read_txn": 3,
+    "request user_set": 4,
+    "request watch_poll": 8,
+    "step range": 13,
+}
+"""The operations that had fewer arguments before the oldest recorded surface. Stored logs have these counts."""
 
 
 def iter_subclasses(base):
@@ -47,25 +60,22 @@ def test_every_operation_has_sample_request_and_documents_its_result():
 
 
 @pytest.mark.parametrize(
-    ("category", "declarations", "ignored_releases"),
-    # Release 0.2.0 extended the steps. Clients omit all defaults of a step, and `feature_gate.py` covers the rest.
-    [("request", OPERATIONS, ()), ("step", STEPS, ("0.1.0",))],
-    ids=["request", "step"],
+    ("category", "declarations"), [("request", OPERATIONS), ("step", STEPS)], ids=["request", "step"]
 )
-def test_plain_operation_has_the_arguments_of_its_first_release(category, declarations, ignored_releases):
-    """An older node rejects a request with more arguments, and applies a command with fewer as an invalid one."""
-    releases = set(released_versions()).difference(ignored_releases)
+def test_plain_operation_has_the_arguments_of_its_first_release(category, declarations):
+    """An older node rejects a request with more arguments, and a replayed command with fewer would be invalid."""
     unchecked, problems = dict(declarations), []
-    for directory in [path for path in fixture_dirs() if path.name in releases]:
+    for directory in [path for path in interface_dirs() if path.name in released_versions()]:
         items = json.loads((directory / "surface.json").read_text())["client protocol"]
         for name in [name for name in unchecked if f"{category} {name}" in items]:
             declaration = unchecked.pop(name)
-            released_count = sum(item.startswith(f"{category} {name}(") for item in items)
+            recorded_count = sum(item.startswith(f"{category} {name}(") for item in items)
+            released_count = FIRST_ARGUMENT_COUNTS.get(f"{category} {name}", recorded_count)
             values = tuple(0 if default is OMITTED else default for default in declaration.defaults)
             sent_count = len(declaration.parse(values).to_wire())
             if sent_count != released_count:
                 problems.append(
-                    f"{name} is sent with {sent_count} arguments, but has {released_count} in {directory.name}: "
+                    f"{name} is sent with {sent_count} arguments, but was released with {released_count}: "
                     f"declare {declaration.operation_type.__name__} with "
                     f"added_arguments={declaration.max_arguments - released_count}"
                 )

@@ -541,7 +541,7 @@ def test_exported_revision_can_be_imported(run_live, store, prefix, tmp_path):
         (("restore", "/a", "--from", "/no/such/file"), "does not exist"),
         (("export", "--from", __file__), __file__),
         (
-            ("export", "--from", str(etcd_files.FILES.parents[2] / "data/0.2.0/surface.json")),
+            ("export", "--from", str(etcd_files.FILES.parents[2] / "data/0.11.0/surface.json")),
             "danube-raft import",
         ),
         (("restore", "/a", "--before", "20260314"), "expected a date and time"),

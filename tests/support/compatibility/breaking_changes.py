@@ -9,20 +9,6 @@ import re
 _BOUNDS = {"lowest value": -1, "highest value": 1}
 """Widening a range is not a breaking change. The number is the direction in which the bound widens it."""
 
-RECORDED_BY_MISTAKE = {
-    f"{name}.atexit"
-    for name in (
-        "AsyncLeadershipHandle",
-        "Connection",
-        "LeadershipHandle",
-        "Lease",
-        "Lock",
-        "Mirror",
-        "Watch",
-    )
-}
-"""The fixtures of 0.2.0 and 0.3.0 list these names, but `atexit` belonged to each object's private finalizer."""
-
 
 def find_breaking_changes(release, released, current):
     """One sentence for each guarantee of this release that is violated."""
@@ -38,7 +24,7 @@ def _changes_in_group(release, released, current):
     for name, properties in released.items():
         owner = _owner(name)
         if name not in current:
-            if name not in RECORDED_BY_MISTAKE and (owner == name or owner not in released or owner in current):
+            if owner == name or owner not in released or owner in current:
                 yield f"`{name}` worked in {release}, and is gone"
             continue
         if current[name].get("required") and not properties.get("required"):

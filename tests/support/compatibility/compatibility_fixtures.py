@@ -6,9 +6,9 @@
     frames.txt          one frame of every peer message, client request and reply
     surface.json        every name, option, setting, route, metric and operation (`surface.py`)
 
-Later versions must start on that data, decode those frames and offer that surface. A released fixture therefore never
-changes, and `released.sha256` has the checksum of each of its files. A directory without checksums belongs to
-an upcoming release.
+Later versions must start on the data of every release. Only the releases from which a rolling upgrade works keep their
+frames and surface, which later versions must decode and offer. A released file therefore never changes, and
+`released.sha256` has its checksum. A directory without checksums belongs to an upcoming release.
 
 No two runs of a node produce the same bytes. `scripts/record` therefore keeps a reply until its shape changes, and the
 stored data until a format or the feature level changes. It replaces both when it freezes a release.
@@ -75,6 +75,11 @@ def checksums(data=FIXTURES_DIR):
 def released_versions(data=FIXTURES_DIR):
     """The releases whose fixtures are frozen."""
     return sorted({path.partition("/")[0] for path in checksums(data)})
+
+
+def interface_dirs():
+    """The fixtures that have frames and a surface, oldest first."""
+    return [directory for directory in fixture_dirs() if (directory / "surface.json").exists()]
 
 
 def find_modified_fixtures(data=FIXTURES_DIR):

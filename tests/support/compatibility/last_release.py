@@ -5,8 +5,7 @@
 They run in a temporary tree, which takes only `RELEASED_PATHS` from the release and the rest from this checkout.
 
 A failure means that a program of that release may break, so fix the product. Add an exception only if the test is
-flaky, depends on internals, forbids an addition, or requires behavior that is unsafe or that breaks the programs of
-another release.
+flaky, depends on internals, forbids an addition, or requires behavior that is unsafe or not in its manual.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""A test of `examples/broker.py`, for which release 0.6.0 has none. `last_release.py` adds it to the released tests."""
+"""A test of `examples/broker.py`, which `last_release.py` adds to the released tests."""
 
 import asyncio
 
