@@ -22,7 +22,7 @@ MAX_LEASE_ID = 2**64 - 1
 FIRST_NEGATIVE_LEASE_ID = 2**63
 """The first of the lease IDs that are negative for etcd's clients."""
 BACKUP_LEASE_ID = MAX_INTEGER
-"""The ID of the backup lease. 0.1.0 clients do not see it, and the store never assigns it to another lease."""
+"""The ID of the backup lease. The store never assigns it to another lease."""
 MAX_ETCD_TTL_S = 9_000_000_000
 """The longest TTL that etcd grants, and that its files may hold."""
 MAX_KEY_BYTES = 4_096

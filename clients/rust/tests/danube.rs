@@ -299,7 +299,7 @@ async fn one_call_starts_a_broker_that_keeps_its_id() {
     assert!(error.message().contains("failed to load the broker ID"), "{error}");
 }
 
-/// Starts a broker with the four calls that the guide listed up to release 0.5.0, which must keep compiling.
+/// Starts a broker with the four public calls that `join` combines.
 async fn start_with_separate_calls(
     data_dir: &String,
     client: &Client,
