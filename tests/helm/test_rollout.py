@@ -99,7 +99,7 @@ def test_rollback_replaces_broken_pods(states):
     ("attribute", "value", "message"),
     [
         ("can_stop_status", 503, "the quorum may depend on it"),
-        ("can_stop_status", 404, "secret generic a-rollout --from-file=admin.key"),
+        ("can_stop_status", 404, "the quorum may depend on it"),
         ("claims", {"data-a-4"}, "data-a-4 may belong to a voter"),
         ("observed_generation", 1, "waiting for the StatefulSet"),
     ],

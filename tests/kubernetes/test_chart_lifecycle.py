@@ -11,7 +11,7 @@ from tests.kubernetes.control_plane import WAIT_S, ApiError, ControlPlane
 from tests.kubernetes.kubelet import ACCOUNT_PATH, BROKEN_TAG, MISSING_TAG, Kubelet, read_variables
 from tests.kubernetes.namespace import CHART, RELEASE, REPOSITORY, ROOT, Namespace
 from tests.support.compatibility.release import RELEASES
-from tests.support.host.helm_chart import create_parent_chart, objects_by_kind
+from tests.support.host.helm_chart import objects_by_kind
 from tests.support.nodes.real_node import until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(3 * WAIT_S)]
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(3 * WAIT_S)]
 PODS = [f"{RELEASE}-{number}" for number in range(5)]
 ONE_AT_A_TIME = [(PODS[2], 2), (PODS[1], 2), (PODS[0], 2)]
 EXAMPLE = "examples/kubernetes.yaml"
-OLD_MANIFESTS = {"0.6.0": RELEASES["0.6.0"].commit, "last-without-chart": "5e1d506b"}
+LAST_RELEASE = list(RELEASES.values())[-1].commit
 
 
 @pytest.fixture(scope="module")
@@ -55,14 +55,14 @@ def run_git(*arguments):
         pytest.skip("git does not find the old release: clone the whole history")
 
 
-def read_old_manifest(version):
-    return run_git("show", f"{OLD_MANIFESTS[version]}:{EXAMPLE}").decode()
+def read_old_manifest():
+    return run_git("show", f"{LAST_RELEASE}:{EXAMPLE}").decode()
 
 
 @pytest.fixture(scope="module")
 def old_chart(tmp_path_factory):
     directory = tmp_path_factory.mktemp("old-chart")
-    archive = run_git("archive", f"{RELEASES['0.7.0'].commit}:{CHART.relative_to(ROOT)}")
+    archive = run_git("archive", f"{LAST_RELEASE}:{CHART.relative_to(ROOT)}")
     subprocess.run(("tar", "x"), input=archive, cwd=directory, check=True)
     return directory
 
@@ -166,9 +166,9 @@ def test_upgrade_spares_ready_pods_while_one_is_unready(namespace, kubelet, thre
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("is_midway", [False, True])
-def test_rolling_update_of_old_manifest_loses_the_quorum(namespace, kubelet, is_midway):
+def test_rolling_update_loses_the_quorum(namespace, kubelet, is_midway):
     """This is why the chart has a rollout Job. It also shows that the harness detects the fault."""
-    namespace.apply(set_tag(read_old_manifest("last-without-chart"), "v1"))
+    namespace.deploy("v1", "--set=updateStrategy.type=RollingUpdate", "--no-hooks")
     namespace.await_ready_tags(["v1"] * 3)
     command = ("set", "image", f"statefulset/{RELEASE}", f"node={REPOSITORY}:v2")
     make_pod_0_unready(namespace, kubelet, lambda: namespace.kubectl(*command), is_midway=is_midway)
@@ -176,17 +176,14 @@ def test_rolling_update_of_old_manifest_loses_the_quorum(namespace, kubelet, is_
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("version", OLD_MANIFESTS)
-def test_cluster_of_old_manifest_accepts_new_manifest_and_helm(namespace, kubelet, version):
-    namespace.apply(read_old_manifest(version))
-    namespace.await_ready_tags([REPOSITORY] * 3)
-    assert read_pull_policies(namespace) == {"Always"}
+def test_cluster_of_old_manifest_accepts_new_manifest_and_helm(namespace, kubelet):
+    namespace.apply(set_tag(read_old_manifest(), "v1"))
+    namespace.await_ready_tags(["v1"] * 3)
     identity = read_identity(namespace)
     namespace.apply(set_tag((ROOT / EXAMPLE).read_text(), "v2"))
     namespace.apply(set_tag((ROOT / "examples/kubernetes-rollout.yaml").read_text(), "v2"))
     namespace.kubectl("wait", "--for=condition=Complete", f"job/{RELEASE}-rollout", f"--timeout={WAIT_S}s")
     namespace.await_ready_tags(["v2"] * 3)
-    assert read_pull_policies(namespace) == {"IfNotPresent"}
     assert read_identity(namespace) == identity
     assert kubelet.deletions == ONE_AT_A_TIME
 
@@ -279,8 +276,9 @@ def test_upgrade_is_refused_during_a_restore(namespace):
 
 @pytest.mark.nightly
 def test_cluster_grown_with_old_manifest_keeps_five_voters(namespace, kubelet):
-    namespace.apply(read_old_manifest("0.6.0").replace("replicas: 3", "replicas: 5"))
-    namespace.await_ready_tags([REPOSITORY] * 5)
+    namespace.apply(set_tag(read_old_manifest(), "v0"))
+    namespace.kubectl("scale", "statefulset", RELEASE, "--replicas=5")
+    namespace.await_ready_tags(["v0"] * 5)
     assert "AlreadyExists" in namespace.kubectl("create", "--save-config", f"--filename={ROOT / EXAMPLE}", fails=True)
     adopt = ("v1", "--take-ownership", "--server-side=false")
     assert "has volumes for 5" in namespace.deploy(*adopt, fails=True)
@@ -310,7 +308,6 @@ def test_namespace_rejects_a_pod_without_security_context(namespace):
 def test_release_of_old_chart_upgrades_in_place_and_rolls_back(namespace, kubelet, old_chart, option, is_server_side):
     namespace.deploy("v1", f"--server-side={is_server_side}".lower(), chart=old_chart)
     identity = read_identity(namespace)
-    assert ACCOUNT_PATH in str(namespace.list_node_pods())
     assert f"set fullnameOverride={RELEASE}" in namespace.deploy("v2", "--set=fullnameOverride=a", fails=True)
     namespace.deploy("v2", option, "--set=commonLabels.team=a,serviceAccount.create=true")
     assert namespace.read_ready_tags() == ["v2"] * 3
@@ -319,19 +316,6 @@ def test_release_of_old_chart_upgrades_in_place_and_rolls_back(namespace, kubele
     namespace.helm("rollback", RELEASE)
     assert namespace.read_ready_tags() == ["v1"] * 3
     assert kubelet.deletions == ONE_AT_A_TIME * 2
-
-
-@pytest.mark.nightly
-def test_subchart_that_ignored_the_globals_keeps_its_image_and_volumes(namespace, tmp_path, old_chart):
-    values = {
-        "global": {"imageRegistry": "mirror.example.com", "storageClass": "ssd"},
-        "danube-raft": {"image": {"repository": "team/a", "tag": "v1"}},
-    }
-    namespace.helm("install", RELEASE, create_parent_chart(tmp_path / "old", values, old_chart))
-    identity = read_identity(namespace)
-    namespace.helm("upgrade", RELEASE, create_parent_chart(tmp_path / "new", values))
-    assert {pod["spec"]["containers"][0]["image"] for pod in namespace.list_node_pods()} == {"team/a:v1"}
-    assert read_identity(namespace) == identity
 
 
 @pytest.mark.nightly

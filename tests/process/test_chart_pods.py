@@ -12,8 +12,6 @@ from urllib.request import urlopen
 import pytest
 
 from danube_raft import MetadataStore
-from danube_raft.errors import Rejected, Uncertain
-from tests.support.compatibility.release import load_release
 from tests.support.credentials.certificate_kinds import Kind, create_kind
 from tests.support.credentials.certificates import issue
 from tests.support.host.helm_chart import ALL_FEATURES, load_rollout, render
@@ -26,9 +24,8 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
 
 @needs_namespaces
-def test_pods_upgrade_from_0_6_and_serve_etcd_and_metrics(tmp_path):
-    inputs = render("blue", **ALL_FEATURES), load_release("0.6.0").variables
-    (tmp_path / "inputs.json").write_text(json.dumps(inputs))
+def test_pods_allow_safe_evictions_and_serve_etcd_and_metrics(tmp_path):
+    (tmp_path / "objects.json").write_text(json.dumps(render("blue", **ALL_FEATURES)))
     server_files = create_kind(
         tmp_path / "server", Kind(), "DNS:blue-danube-raft.default.svc,DNS:*.blue-danube-raft.default.svc"
     )
@@ -40,34 +37,14 @@ def test_pods_upgrade_from_0_6_and_serve_etcd_and_metrics(tmp_path):
     run_in_namespaces(__file__, tmp_path, 300)
 
 
-def _upgrade(pods, admin_key):
-    """Only pod 0 runs 0.6.0, which leaves all nodes without a result for /can-stop."""
+def _check_evictions(pods):
     rollout = load_rollout()
     target, *others = (rollout.Pod(pod.pod, pod.address, is_running=True, is_ready=True) for pod in pods)
-
-    def objection():
-        with suppress(Rejected, Uncertain):
-            return rollout.find_objection(target, others, "blue-danube-raft")
-        return "the test write failed"
-
-    until(lambda: "--from-file=admin.key" in objection(), "the Job to request the access key")
-    os.environ["DANUBE_RAFT_KEY"] = admin_key
+    until(lambda: not rollout.find_objection(target, others), "/can-stop to allow an eviction")
     pods[2].stop()
-
-    def is_rejected_by_test_write():
-        with suppress(Rejected, Uncertain):
-            assert not rollout.can_stop_by_test_write(target, [target])
-            return True
-        return False
-
-    until(is_rejected_by_test_write, "a test write with two voters")
+    until(lambda: "the quorum may depend on it" in rollout.find_objection(target, []), "/can-stop to object")
     pods[2].schedule(1)
-    until(lambda: not objection(), "the test write to allow the eviction")
-    del os.environ["DANUBE_RAFT_KEY"]
-    pods[0].stop()
-    pods[0].release = {}
-    pods[0].schedule(1)
-    until(lambda: not objection() and pods[0].is_ready(), "/can-stop to allow an eviction")
+    until(lambda: not rollout.find_objection(target, others), "/can-stop to allow an eviction again")
 
 
 def _check_ports(pods, directory):
@@ -99,19 +76,18 @@ def _run_cli(directory, *arguments):
 
 
 def _run_pods(directory, hosts):
-    objects, old_release = json.loads((directory / "inputs.json").read_text())
+    objects = json.loads((directory / "objects.json").read_text())
     os.environ["no_proxy"] = "*"
     _run_cli(directory, "key", "new")
     with ExitStack() as stack:
         pods = [Pod(number, directory, objects) for number in range(3)]
-        pods[0].release = old_release
         for pod in pods:
             stack.push(pod)
             pod.schedule(1)
         hosts.write({f"{pod.host}{domain}": pod.address for pod in pods for domain in ("", ".default.svc")})
         for pod in pods:
             pod.await_ready()
-        _upgrade(pods, (directory / "admin.key").read_text())
+        _check_evictions(pods)
         os.environ["DANUBE_RAFT_KEY_FILE"] = str(directory / "admin.key")
         _check_ports(pods, directory)
 

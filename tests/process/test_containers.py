@@ -76,7 +76,7 @@ def _run_pods(directory, hosts):
             stack.callback(pod.__exit__, None, None, None)
 
         for pod in initial_pods:
-            # The manifest of 0.5.0 advertised this address.
+            # The advertised address may change at a restart.
             pod.schedule(1, DANUBE_RAFT_CLIENT_ADVERTISE=f"{pod.host}:7750")
         for pod in initial_pods:
             until(pod.is_waiting_for_peers, f"{pod.pod} to wait for the others")

@@ -157,11 +157,7 @@ def test_promtool_accepts_all_queries(tmp_path):
         ({"up": (1, 1, 0), "danube_raft_has_leader": (1, 1)}, ["NodeDown"]),
         ({"up": (1, 0, 0), "danube_raft_has_leader": (0,)}, ["NodeDown", "MajorityDown", "NoLeader"]),
         ({"up": (1, 1, 1), "danube_raft_has_leader": (1, 1, 0)}, ["NodeCutOff"]),
-        (
-            {'danube_raft_process_up{process="etcd"}': (0, 1), "danube_raft_feature_level": (3, 3)},
-            ["EtcdPortDown"],
-        ),
-        ({'danube_raft_process_up{process="etcd"}': (0,), "danube_raft_feature_level": (1,)}, []),
+        ({'danube_raft_process_up{process="etcd"}': (0, 1)}, ["EtcdPortDown"]),
         ({"danube_raft_alarm_active": (0, 1)}, ["AlarmActive"]),
         ({'danube_raft_fault_active{fault="replaced_cluster"}': (0, 1)}, ["TwoClusters"]),
         (
@@ -205,7 +201,7 @@ def test_promtool_accepts_all_queries(tmp_path):
 )
 def test_expected_alerts_fire_after_15_minutes(tmp_path, metrics, firing):
     """A healthy cluster has the same job and instances in another namespace."""
-    healthy = {"up": (1, 1, 1), "danube_raft_has_leader": (1, 1, 1), "danube_raft_feature_level": (3, 3, 3)}
+    healthy = {"up": (1, 1, 1), "danube_raft_has_leader": (1, 1, 1)}
     series = [
         {"series": series_name(name, host, namespace), "values": f"{value}+0x15"}
         for namespace, cluster in (("a", metrics), ("b", healthy))
@@ -238,23 +234,20 @@ def test_alert_fires_only_for_repeated_failures(tmp_path, alert, counter):
 
 
 @needs_promtool
-def test_restart_alert_has_cause_label_only_if_node_exports_cause(tmp_path):
-    series = [{"series": series_name("danube_raft_restarts_total", host), "values": "0+6x15"} for host in (0, 1)]
+def test_restart_alert_has_cause_label(tmp_path):
+    series = [{"series": series_name("danube_raft_restarts_total", 0), "values": "0+6x15"}]
     cause = 'process="etcd",cause="PortInUse"'
     series.append({"series": series_name(f"danube_raft_last_restart_info{{{cause}}}", 0), "values": "1+0x15"})
     query = {
         "expr": 'count by (instance, process, cause) (ALERTS{alertname="DanubeRaftRestarts"})',
         "eval_time": "15m",
-        "exp_samples": [
-            {"labels": f'{{instance="host0",{cause}}}', "value": 1},
-            {"labels": '{instance="host1"}', "value": 1},
-        ],
+        "exp_samples": [{"labels": f'{{instance="host0",{cause}}}', "value": 1}],
     }
     assert_promtool_passes(tmp_path, series, query)
 
 
 @needs_promtool
-@pytest.mark.parametrize("cause", ["planned", "crash", "unknown"])
+@pytest.mark.parametrize("cause", ["planned", "crash"])
 def test_four_restarts_fire_alerts_unless_they_are_planned(tmp_path, cause):
     values = {"leader_changes_total": "1 2 3 " * 5}
     for epoch in range(1, 6):
@@ -263,7 +256,7 @@ def test_four_restarts_fire_alerts_unless_they_are_planned(tmp_path, cause):
             values[f'planned_start_info{{boot_epoch="{epoch}"}}'] = lifetime
     if cause == "planned":
         values["unplanned_leader_changes_total"] = "0+0x14"
-    elif cause == "crash":
+    else:
         values |= {"unplanned_leader_changes_total": "0 1 2 " * 5, 'planned_start_info{boot_epoch="1"}': "1+0x14"}
     series = [{"series": series_name(f"danube_raft_{name}", 0), "values": row.strip()} for name, row in values.items()]
     query = {

@@ -218,22 +218,18 @@ groups:
           description: Check that the node is running, then check its disk and its network.
 
       - alert: DanubeRaftManyElections
-        # Nodes up to 0.7.0 export only the total.
-        expr: >-
-          max by (namespace, job) (increase(danube_raft_unplanned_leader_changes_total[15m])
-          or increase(danube_raft_leader_changes_total[15m])) > 4
+        expr: max by (namespace, job) (increase(danube_raft_unplanned_leader_changes_total[15m])) > 4
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} had more than four unplanned leader changes in 15 minutes"
           description: "`danube-raft doctor` shows the cause of the last leader change."
 
       - alert: DanubeRaftRestarts
-        # Nodes before 0.3.0 do not export the cause. A restart of the whole node resets the counter, but changes the
-        # label boot_epoch. A start after a requested shutdown does not count.
+        # A restart of the whole node resets the counter, but changes the label boot_epoch. A start after a requested
+        # shutdown does not count.
         expr: >-
           (increase(danube_raft_restarts_total[15m]) > 2)
           * on (namespace, job, instance) group_left (process, cause) danube_raft_last_restart_info
-          or on (namespace, job, instance) increase(danube_raft_restarts_total[15m]) > 2
           or on (namespace, job, instance)
           count by (namespace, job, instance) (last_over_time(danube_raft_node_info[15m])) - 1 > 2
           and count by (namespace, job, instance) (last_over_time(danube_raft_node_info{boot_epoch!="0"}[15m])
@@ -246,9 +242,7 @@ groups:
           description: "`danube-raft doctor` and the node's log show the full error."
 
       - alert: DanubeRaftEtcdPortDown
-        # The port stays closed at feature level 1.
-        expr: >-
-          danube_raft_process_up{process="etcd"} == 0 and on (namespace, job, instance) danube_raft_feature_level > 1
+        expr: danube_raft_process_up{process="etcd"} == 0
         for: 2m
         labels: {severity: critical}
         annotations:

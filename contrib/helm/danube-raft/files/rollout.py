@@ -6,7 +6,7 @@
   The disruption budget serializes these evictions with those of `kubectl drain`.
 - Whatever is unknown means no. Each step starts from the current state, so a new Job can resume.
 
-After a rollback, this runs in the image of an earlier release, so it uses only the public client API.
+After a rollback, this runs in the image of an earlier release, so it uses only the standard library.
 """
 
 import json
@@ -15,15 +15,12 @@ import os
 import ssl
 import sys
 import time
-from contextlib import closing, suppress
+from contextlib import closing
 from datetime import datetime
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any, NamedTuple
-
-from danube_raft import MetadataStore
-from danube_raft.errors import LeaseNotFound, Rejected, Uncertain
 
 READY_PATH = "/ready?exclude=NOSPACE&include=REPLICATION"
 REQUEST_TIMEOUT_S = 5
@@ -95,23 +92,7 @@ def probe(pod: Pod, path: str) -> int | None:
         return None
 
 
-def can_stop_by_test_write(pod: Pod, others: list[Pod]) -> bool:
-    """Whether a quorum without `pod` persists a new entry, as in `node status --can-stop`."""
-    hosts = [f"[{each.ip}]" if ":" in each.ip else each.ip for each in others]
-    with MetadataStore([f"{host}:7750" for host in hosts]) as store:
-        if "spare_voters" in store.status():
-            return False  # The nodes can decide, so only /can-stop counts.
-        old_index = max(member["match_index"] or 0 for member in store.members())
-        with suppress(LeaseNotFound):
-            store.lease_time_to_live(1)  # This query goes through the log, even if the store is full.
-        time.sleep(POLL_INTERVAL_S)
-        voters = [member for member in store.members() if member["kind"] != "learner"]
-    remaining = [each for each in voters if not each["raft_addr"].startswith(f"{pod.name}.")]
-    healthy = [each for each in remaining if each["reachable"] and (each["match_index"] or 0) > old_index]
-    return len(healthy) > len(voters) // 2 and all(each["kind"] == "voter" for each in voters)
-
-
-def find_objection(pod: Pod, others: list[Pod], statefulset: str) -> str:
+def find_objection(pod: Pod, others: list[Pod]) -> str:
     """Return why a running pod must not stop now, or an empty string."""
     # Kubernetes needs three failed probes to mark a pod as unready.
     for other in others:
@@ -124,13 +105,7 @@ def find_objection(pod: Pod, others: list[Pod], statefulset: str) -> str:
     decisions = (HTTPStatus.OK, HTTPStatus.SERVICE_UNAVAILABLE)
     if is_broken and all(probe(other, "/can-stop") in decisions for other in others):
         return ""
-    objection = "the quorum may depend on it; run `danube-raft doctor`"
-    if os.environ.get("DANUBE_RAFT_KEY"):
-        return "" if can_stop_by_test_write(pod, others) else objection
-    return (
-        f"{objection}. If a node runs 0.6.0 or earlier, or the feature level is below 6, run "
-        f"`kubectl create secret generic {statefulset}-rollout --from-file=admin.key`, and retry"
-    )
+    return "the quorum may depend on it; run `danube-raft doctor`"
 
 
 def find_failing_current_pod(pods: list[Pod]) -> str:
@@ -170,7 +145,7 @@ def advance(name: str) -> str:
             return f"cannot replace {pod.name} yet: {failing} is not ready; see `kubectl logs {failing}`"
         call_api("DELETE", f"pods/{pod.name}", options)
         return f"deleted {pod.name}, whose node was not running"
-    if objection := find_objection(pod, [each for each in pods if each != pod], name):
+    if objection := find_objection(pod, [each for each in pods if each != pod]):
         return f"cannot replace {pod.name} yet: {objection}"
     eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod.name}}
     call_api("POST", f"pods/{pod.name}/eviction", {**eviction, "deleteOptions": options})
@@ -186,7 +161,7 @@ def main() -> None:
     while time.monotonic() < deadline:
         try:
             progress = advance(os.environ["STATEFULSET"])
-        except (OSError, HTTPException, Rejected, Uncertain) as error:
+        except (OSError, HTTPException) as error:
             progress = f"retrying after an error: {error}"
         if not progress:
             log.info("all pods are current and ready")

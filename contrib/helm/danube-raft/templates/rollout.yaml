@@ -89,8 +89,6 @@ spec:
             - {name: STATEFULSET, value: {{ quote $name }}}
             - {name: TIMEOUT_SECONDS, value: {{ int .Values.rolloutTimeoutSeconds | quote }}}
             - {name: SERVICE_ACCOUNT_DIR, value: /var/run/secrets/kubernetes.io/serviceaccount}
-            - name: DANUBE_RAFT_KEY # only for nodes that cannot serve /can-stop
-              valueFrom: {secretKeyRef: {name: {{ $name }}-rollout, key: admin.key, optional: true}}
           command:
             - python
             - -c
