@@ -1,7 +1,5 @@
 """The Cluster service. `node/consensus/membership/etcd_members.py` describes the members that it lists and changes.
 
-Below `features.ETCD_MEMBERS`, a member's ID is its node ID, and only a node that is already running can be added.
-
 A membership change takes several requests to the leader, and continues without this call once it has started. From then
 on, every error says that the outcome is unknown. Any other error means that the call has changed nothing.
 """
@@ -15,7 +13,7 @@ from time import monotonic
 from typing import Any
 
 from danube_raft.config.peer_urls import has_peer_url, peer_url_address, peer_url_addresses
-from danube_raft.errors import MemberExists, MemberNotFound, MembersChanging, NoLeader, Uncertain
+from danube_raft.errors import MemberNotFound, MembersChanging, NoLeader, Uncertain
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.maintenance import read_status_as_admin
 from danube_raft.etcd.api.records import HEADER_IDS, EtcdError, server_error, with_header
@@ -30,7 +28,6 @@ from danube_raft.etcd.api.service import (
     usable_time_s,
 )
 from danube_raft.etcd.grpc.call import Rpc, Status
-from danube_raft.wire import features
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, WireReply
 from danube_raft.wire.cluster_operations import (
     INVALID_MEMBER_URLS,
@@ -40,10 +37,8 @@ from danube_raft.wire.cluster_operations import (
     ChangeEtcdMembersOp,
     ChangeMembersOp,
     LeadershipPollOp,
-    StatusOp,
 )
 from danube_raft.wire.entry import EtcdMember
-from danube_raft.wire.feature_gate import feature_level_error
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.status import MemberChangeProgress, NodeStatus
 
@@ -98,8 +93,6 @@ class _MemberChange:
         self._started_at = monotonic()
         self._leader_seen_at = self._started_at
         self._give_up_at = self._started_at + usable_time_s(timeout_ms or DEFAULT_MEMBER_CHANGE_TIMEOUT_MS)
-        self._native_change: ChangeMembersOp | None = None
-        """The request to send instead of `_change`, below `features.ETCD_MEMBERS`."""
         self._reject_at: float | None = None
         """When a change that cannot start is rejected. Set at the leader's first reply, after any election."""
         self._may_have_started = False
@@ -108,10 +101,6 @@ class _MemberChange:
     def run(self, response: Any = None) -> Procedure:
         """Complete the change. Returns `response` with the members, or without `response` the leader's last reply."""
         change = self._change
-        status = parse_status((yield NodeRequest(StatusOp())))
-        if status["feature_level"] < features.ETCD_MEMBERS:
-            self._native_change = _to_native_change(change)
-
         try:
             reply = yield from self._poll_until_done()
             self._may_have_started = True
@@ -138,12 +127,7 @@ class _MemberChange:
 
     def _translate_rejection(self, error: EtcdError) -> EtcdError:
         text = error.text.removeprefix("etcdserver: ")
-        if error.code == MemberExists.code and self._native_change is not None:
-            text = (
-                f"cannot add {self._native_change.node}: the node belongs to another cluster; restart it with an "
-                "empty data directory"
-            )
-        elif error.code == MemberNotFound.code and self._change.action == "transfer":
+        if error.code == MemberNotFound.code and self._change.action == "transfer":
             text = "bad leader transferee"
         elif text not in (NOT_A_LEARNER, TOO_MANY_LEARNERS, TOO_MANY_RESERVATIONS):
             return error
@@ -202,7 +186,7 @@ class _MemberChange:
     def _poll_until_done(self) -> Procedure:
         """Poll until the change is complete, also during the election that follows the leader's removal."""
         while True:
-            change = self._native_change or self._change._replace(is_repeat=self._may_have_started)
+            change = self._change._replace(is_repeat=self._may_have_started)
             try:
                 reply = yield NodeRequest(change, timeout_ms=self._request_timeout_ms)
             except EtcdError as error:
@@ -230,13 +214,7 @@ class _MemberChange:
         if self._reject_at is None:
             self._reject_at = self._end_of_wait_for_node()
 
-        if self._native_change is not None and self._change.action == "add" and not progress["node_id"]:
-            rejection_reason = (
-                f"cannot add {self._native_change.node}: no node responds at this address; below feature level "
-                f"{features.ETCD_MEMBERS}, start the node first, with members of this cluster as its seed_nodes, "
-                "then add it"
-            )
-        elif self._change.action == "promote" and progress["entries"]:
+        if self._change.action == "promote" and progress["entries"]:
             rejection_reason = "can only promote a learner member which is in sync with leader"
         else:
             rejection_reason = ""
@@ -252,15 +230,6 @@ class _MemberChange:
 def serve_member_change(service: Callable[[int, Any], Procedure], call: Rpc, client: Client) -> None:
     """Serve a unary call whose service also takes the client's timeout."""
     serve_unary(partial(service, call.exchange.headers.timeout_ms or 0), call, client)
-
-
-def _to_native_change(change: ChangeEtcdMembersOp) -> ChangeMembersOp:
-    """The request that a cluster below `features.ETCD_MEMBERS` supports. Raises EtcdError if there is none."""
-    if change.action == "update" or len(change.peer_urls) > 1:
-        feature = "MemberUpdate" if change.action == "update" else "a member with several peer URLs"
-        raise server_error(Status.FAILED_PRECONDITION, feature_level_error(feature, features.ETCD_MEMBERS).message)
-    node = change.peer_urls[0].partition("://")[2] if change.action == "add" else str(change.member_id)
-    return ChangeMembersOp(action=change.action, node=node, learner=change.learner)
 
 
 def _parse_peer_urls(urls: Sequence[str]) -> tuple[str, ...]:

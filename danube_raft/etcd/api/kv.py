@@ -36,7 +36,6 @@ from danube_raft.etcd.api.records import (
 from danube_raft.etcd.api.service import WAIT_UNTIL_CLIENT_DEADLINE, NodeRequest, Procedure, parse_status, require_admin
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.node.alarms import find_blocking_alarms
-from danube_raft.wire import features
 from danube_raft.wire.arguments import CORRUPT_ALARM, NO_SPACE_ALARM
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, STALE, WireReply
@@ -493,6 +492,5 @@ def compact(request: Any) -> Procedure:
 
     if request.revision > 1:
         # If several compactions to the same revision are concurrent, only the first succeeds.
-        is_strict = status["feature_level"] >= features.ETCD_COMPACTION
-        reply = yield NodeRequest(CompactOp(target_revision, is_strict), timeout_ms=WAIT_UNTIL_CLIENT_DEADLINE)
+        reply = yield NodeRequest(CompactOp(target_revision, strict=True), timeout_ms=WAIT_UNTIL_CLIENT_DEADLINE)
     return with_header(messages.CompactionResponse(), reply)

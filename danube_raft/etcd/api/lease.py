@@ -126,7 +126,7 @@ def list_leases(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
     """Serve LeaseLeases: list all leases, earliest expiry first."""
     sort_keys: list[int] = []
     while True:
-        # The last ID is requested again, because its successor may need a higher feature level.
+        # The last ID is requested again, because its successor may be out of range.
         first_lease = sort_keys.pop() % _LEASE_ID_COUNT if sort_keys else 0
         reply = yield NodeRequest(LeaseListOp(first=first_lease))
         page = [as_named_tuple(LeaseRow, row) for row in LeaseListOp.read_result(reply[REPLY_RESULT:]).rows]

@@ -44,8 +44,7 @@ def read_status_as_admin(user: bytes | None = None) -> Generator[NodeRequest, Wi
 
 
 def _require_root() -> Generator[NodeRequest, WireReply, None]:
-    """Raise EtcdError if authentication is enabled and the client is not an admin. While it is disabled, any user
-    passes, as in release 0.2.0."""
+    """Raise EtcdError if authentication is enabled and the client is not an admin. Otherwise any user passes."""
     if parse_status((yield NodeRequest(StatusOp())))["auth_enabled"]:
         yield from require_admin("use the Maintenance service")
 

@@ -15,7 +15,6 @@ from danube_raft.kv import accounts
 from danube_raft.kv.results import ALARM_ACTIVE, NO_SUCH_KEY, RESERVED_KEY
 from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS
 from danube_raft.wire.client import (
-    LARGE_REQUEST_BELOW_LEVEL,
     LOST_FILE,
     REPLY_CLUSTER_ID,
     REPLY_NODE_ID,
@@ -152,9 +151,6 @@ def translate_error(reply: WireReply) -> EtcdError:
     message = error.message
     details = error.details
 
-    needs_higher_feature_level = (code == errors.Timeout.code and details == UNCONFIRMED_FEATURE_LEVEL) or (
-        code == errors.ProtocolVersion.code and details == LARGE_REQUEST_BELOW_LEVEL
-    )
     status_and_text = _ERRORS_BY_CODE.get(code)
     if code == errors.InvalidArgument.code and isinstance(details, str):
         if details == accounts.MEMBER_ALLOWS_ANONYMOUS_ACCESS:
@@ -163,7 +159,7 @@ def translate_error(reply: WireReply) -> EtcdError:
             status_and_text = _INVALID_ARGUMENT_ERRORS.get(details)
     elif code == errors.Unauthenticated.code and isinstance(details, str):
         status_and_text = LOGIN_ERRORS.get(details, status_and_text)
-    elif needs_higher_feature_level:
+    elif code == errors.Timeout.code and details == UNCONFIRMED_FEATURE_LEVEL:
         status_and_text = Status.FAILED_PRECONDITION, message
     elif code in (errors.RequestTooLarge.code, errors.TooManyOperations.code):
         # The port has applied etcd's own limits (`request_limits.py`), so the message names one that etcd lacks.

@@ -40,13 +40,11 @@ from danube_raft.etcd.api.records import (
     to_node_lease_id,
     with_header,
 )
-from danube_raft.etcd.api.service import NodeRequest, Procedure, parse_status
+from danube_raft.etcd.api.service import NodeRequest, Procedure
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.kv.reserved import may_be_reserved
 from danube_raft.kv.transaction import record_satisfies_condition
-from danube_raft.wire import features
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, STALE
-from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import Operation, WireStep
 from danube_raft.wire.key_operations import CompareAndSwapOp, DeleteOp, RangeOp
@@ -177,11 +175,8 @@ def _run_transaction(request: Any, max_txn_ops: int) -> Procedure:
         if not has_result(reply):
             return (yield from read_in_pages(partial(_read_txn_at, request), consistency, reply))
     else:
-        reads_past_revision = any(isinstance(step, RangeStep) and step.revision for step in read_steps)
-        if reads_past_revision:
-            status = parse_status((yield NodeRequest(StatusOp())))
-            if status["feature_level"] >= features.ETCD_COMPACTION:
-                transaction = _mark_watchable(transaction)
+        if any(isinstance(step, RangeStep) and step.revision for step in read_steps):
+            transaction = _mark_watchable(transaction)
         yield from take_turn_for_write(steps)
         reply = yield NodeRequest(transaction)
 

@@ -97,7 +97,7 @@ async def test_member_remove_retries_through_election(monkeypatch, failures, sta
     responses = {
         "leadership_poll": reply(0, 2, ""),
         "change_etcd_members": reply({"done": True}),
-        "status": reply({"feature_level": 4, "state_bytes": 0, "etcd_members": ()}),
+        "status": reply({"state_bytes": 0, "etcd_members": ()}),
     }
     while call.link.requests:
         op, _, on_reply = call.link.requests.pop()
@@ -110,7 +110,6 @@ async def test_member_remove_retries_through_election(monkeypatch, failures, sta
 async def test_member_change_stops_polling_when_its_client_is_gone():
     call = FakeNodeCall("/etcdserverpb.Cluster/MemberRemove")
     call.send(ID=7, end=True)
-    call.link.requests.pop()[2](reply({"feature_level": 4, "state_bytes": 0, "etcd_members": ()}))
     call.link.abandon = lambda _: call.link.requests.pop()[2](CONNECTION_LOST_REPLY)
     call.client.server.connection_lost()
     call.link.requests.pop()[2](error_reply(NoLeader))

@@ -224,10 +224,10 @@ def test_largest_value_and_revision_pass_every_path(tmp_path):
         with MetadataStore(endpoint, codec=RAW, timeout_ms=WAIT_S * 1_000) as store:
             with stage("Python client"):
                 check_python_client(store, host.address)
-            with stage("Python client of 0.4.0"):
+            with stage("Python client of 0.11.0"):
                 command = [sys.executable, "-c", RELEASED_CLIENT, endpoint]
                 output = subprocess.check_output(
-                    command, env=os.environ | load_release("0.4.0").variables, timeout=WAIT_S
+                    command, env=os.environ | load_release("0.11.0").variables, timeout=WAIT_S
                 )
                 assert list(map(int, output.split())) == [1 + len(KEYS), VALUE_BYTES, len(KEYS)]
             run = partial(run_command, endpoint, tmp_path)

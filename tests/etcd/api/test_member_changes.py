@@ -8,7 +8,7 @@ from danube_raft import errors
 from danube_raft.etcd.api import cluster, messages
 from danube_raft.etcd.api.records import EtcdError, translate_error
 from danube_raft.etcd.grpc.call import Status
-from danube_raft.wire.cluster_operations import ChangeEtcdMembersOp, ChangeMembersOp, StatusOp
+from danube_raft.wire.cluster_operations import ChangeEtcdMembersOp, StatusOp
 from tests.etcd.api.calls import call
 from tests.etcd.api.fake_link import error_reply, reply
 from tests.etcd.api.gateway import reported_leader
@@ -21,7 +21,6 @@ CALLS = {
     "promote": (cluster.promote_member, {"ID": 4}),
     "update": (cluster.update_member, {"ID": 4, "peerURLs": ["http://h:1"]}),
 }
-CALLS_BY_LEVEL = [(action, level) for action in CALLS for level in (3, 4) if (action, level) != ("update", 3)]
 ETCDCTL_TIMEOUT_MS = 5_000
 
 
@@ -46,16 +45,16 @@ def run_change(monkeypatch):
     Returns the error or None, the replies that were used, and the duration in milliseconds.
     """
 
-    def run(action, script, timeout_ms=ETCDCTL_TIMEOUT_MS, members=None, level=3, **other_fields):
+    def run(action, script, timeout_ms=ETCDCTL_TIMEOUT_MS, members=None):
         now_ms, used_replies = 0, []
-        status = reply({"feature_level": level, "state_bytes": 0, "etcd_members": ()})
+        status = reply({"state_bytes": 0, "etcd_members": ()})
         monkeypatch.setattr(cluster, "monotonic", lambda: now_ms / 1_000)
         service, fields = CALLS[action]
-        procedure = service(timeout_ms, getattr(messages, f"Member{action.title()}Request")(**fields | other_fields))
+        procedure = service(timeout_ms, getattr(messages, f"Member{action.title()}Request")(**fields))
         try:
             node_request = next(procedure)
             while True:
-                if isinstance(node_request.operation, ChangeMembersOp if level == 3 else ChangeEtcdMembersOp):
+                if isinstance(node_request.operation, ChangeEtcdMembersOp):
                     response = script[min(len(used_replies), len(script) - 1)]
                     used_replies.append(response)
                 elif isinstance(node_request.operation, StatusOp):
@@ -93,7 +92,7 @@ def test_promote_waits_for_the_learner_after_a_long_election(run_change):
 )
 @pytest.mark.parametrize(("timeout_ms", "expected_ms"), [(50, 50), (1_000, 1_000), (ETCDCTL_TIMEOUT_MS, 4_500)])
 def test_unfinished_member_change_uses_its_deadline(run_change, action, state, timeout_ms, expected_ms):
-    assert run_change(action, [state], timeout_ms, level=4)[2] == pytest.approx(expected_ms, abs=2)
+    assert run_change(action, [state], timeout_ms)[2] == pytest.approx(expected_ms, abs=2)
 
 
 @pytest.mark.parametrize(
@@ -101,43 +100,33 @@ def test_unfinished_member_change_uses_its_deadline(run_change, action, state, t
     [(STARTED, 90_000, 89_500), (STARTED, 0, 59_500), (error_reply(errors.NoLeader), 90_000, 7_000)],
 )
 def test_long_member_change_ends_early_only_without_a_leader(run_change, state, timeout_ms, expected_ms):
-    assert run_change("add", [state], timeout_ms, level=4)[2] == pytest.approx(expected_ms, abs=100)
+    assert run_change("add", [state], timeout_ms)[2] == pytest.approx(expected_ms, abs=100)
 
 
 def test_member_add_that_commits_at_once_needs_no_long_deadline(run_change):
-    error, _, duration_ms = run_change("add", [STARTED, STARTED, DONE], 20, level=4)
+    error, _, duration_ms = run_change("add", [STARTED, STARTED, DONE], 20)
     assert (error, duration_ms < 10) == (None, True)
 
 
-@pytest.mark.parametrize(
-    ("action", "state", "text"),
-    [("add", NO_RESPONSE, "no node responds"), ("promote", LAGGING, "in sync with leader")],
-)
 @pytest.mark.parametrize("timeout_ms", [0, 1_000, ETCDCTL_TIMEOUT_MS])
-def test_member_change_that_cannot_start_fails_before_client_timeout(run_change, action, state, text, timeout_ms):
-    error, _, duration_ms = run_change(action, [state], timeout_ms)
-    assert (error.status, text in error.text) == (Status.FAILED_PRECONDITION, True)
+def test_member_change_that_cannot_start_fails_before_client_timeout(run_change, timeout_ms):
+    error, _, duration_ms = run_change("promote", [LAGGING], timeout_ms)
+    assert (error.status, "in sync with leader" in error.text) == (Status.FAILED_PRECONDITION, True)
     assert duration_ms < (timeout_ms or ETCDCTL_TIMEOUT_MS)
 
 
-@pytest.mark.parametrize(("action", "urls"), [("update", ["http://h:1"]), ("add", ["http://h:1", "http://h:2"])])
-def test_change_that_needs_the_table_is_rejected_below_level_4(run_change, action, urls):
-    error, used_replies, _ = run_change(action, [DONE], peerURLs=urls)
-    assert (error.status, "needs feature level 4" in error.text, used_replies) == (Status.FAILED_PRECONDITION, True, [])
+@pytest.mark.parametrize("action", CALLS)
+def test_failed_member_list_after_member_change_reports_unknown_outcome(run_change, action):
+    assert is_outcome_unknown(run_change(action, [DONE], members=error_reply(errors.NoLeader))[0])
 
 
-@pytest.mark.parametrize(("action", "level"), CALLS_BY_LEVEL)
-def test_failed_member_list_after_member_change_reports_unknown_outcome(run_change, action, level):
-    assert is_outcome_unknown(run_change(action, [DONE], members=error_reply(errors.NoLeader), level=level)[0])
-
-
-@pytest.mark.parametrize(("action", "level"), CALLS_BY_LEVEL)
-def test_member_change_error_says_outcome_unknown_iff_it_may_have_started(run_change, action, level):
-    no_effect_replies = [*REJECTIONS, *{"add": [NO_RESPONSE] * (level == 3), "promote": [LAGGING]}.get(action, [])]
+@pytest.mark.parametrize("action", CALLS)
+def test_member_change_error_says_outcome_unknown_iff_it_may_have_started(run_change, action):
+    no_effect_replies = [*REJECTIONS, *[LAGGING] * (action == "promote")]
     rng, outcomes = random.Random(action), set()
     for _ in range(200):
         script = rng.choices([*no_effect_replies, *no_effect_replies, STARTED, UNCERTAIN, DONE], k=rng.randrange(1, 5))
-        error, used_replies, duration_ms = run_change(action, script, level=level)
+        error, used_replies, duration_ms = run_change(action, script)
         assert duration_ms < ETCDCTL_TIMEOUT_MS
         assert (error is None) == (used_replies[-1] is DONE)
         if error is not None:

@@ -204,7 +204,7 @@ async def test_compact_does_linearizable_read_before_checking_revision():
             (
                 *reply()[:-1],
                 revision,
-                {"compaction_revision": 0, "leader_id": 1, "alarms": (), "feature_level": 3, "admin": True},
+                {"compaction_revision": 0, "leader_id": 1, "alarms": (), "admin": True},
             )
         )
         call.client.step()

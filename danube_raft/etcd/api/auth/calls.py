@@ -16,7 +16,6 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final, TypeAlias
 
-from danube_raft.errors import ProtocolVersion
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.auth.logins import Logins
 from danube_raft.etcd.api.records import (
@@ -84,13 +83,12 @@ def _serve(handler: AuthHandler, call: Rpc, client: Client) -> None:
 
 
 async def _submit_auth_change(client: Client, operation: Operation[Any]) -> WireReply:
-    """Submit a change. It waits for feature level 3, and AuthEnable also for the members to confirm that level."""
+    """Submit a change. AuthEnable waits for the members to confirm the feature level."""
     while True:
         try:
             return await client.request(NodeRequest(operation))
         except EtcdError as error:
-            is_feature_level_pending = error.code == ProtocolVersion.code or error.details == UNCONFIRMED_FEATURE_LEVEL
-            if not is_feature_level_pending or monotonic() >= client.retry_until:
+            if error.details != UNCONFIRMED_FEATURE_LEVEL or monotonic() >= client.retry_until:
                 raise
         await asyncio.sleep(min(RETRY_DELAY_S, client.retry_until - monotonic()))
 
