@@ -33,7 +33,7 @@ class Node(backups.BackupScheduler):
 
     def __init__(self, backup_dir, keep_count):
         self.keep_count = keep_count
-        self._tasks = BackupTasks(backup_dir, "", "", 0, lambda: None)
+        self._tasks = BackupTasks(backup_dir, "", ".", 0, lambda: None)
         identity = SimpleNamespace(cluster_id=CLUSTER, node_id=1)
         view = SimpleNamespace(backup={}, identity=identity, report=lambda _: {})
         super().__init__(Config(backup_dir=backup_dir, backup_keep=keep_count, backup_ms=1_000), view)

@@ -27,7 +27,7 @@ def test_members_without_lease_start_in_different_seconds(monkeypatch, error_typ
         def _request(self, op):
             if isinstance(op, LeaseGrantOp):
                 raise error_type
-            return SimpleNamespace(status={"feature_level": 4})
+            return SimpleNamespace()
 
         def _call_worker(self, *_):
             return []
@@ -93,7 +93,7 @@ def test_existing_lease_delays_only_for_a_possible_backup(monkeypatch, lease_ttl
                 raise LeaseExists
             if isinstance(op, MemberReportOp) and other_report is None:
                 raise Timeout
-            return SimpleNamespace(status={"feature_level": 4}, ttl_ms=lease_ttl_ms, report=other_report)
+            return SimpleNamespace(ttl_ms=lease_ttl_ms, report=other_report)
 
         def _call_worker(self, *_):
             return []

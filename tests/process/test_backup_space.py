@@ -13,7 +13,6 @@ from danube_raft.errors import DiskFull
 from danube_raft.node.supervisor.backup_worker import BackupWorker, PythonReplaced
 from danube_raft.node.system import interpreter
 from danube_raft.storage.disk_space import free_bytes
-from tests.support.backup.s3_mock import BUCKET, S3Mock
 from tests.support.host.small_volume import fill_disk, small_volume
 from tests.support.nodes.real_node import RealNode, until
 
@@ -68,31 +67,15 @@ def test_reserve_applies_only_to_the_data_volume(tmp_path):
         assert free_bytes(directory) >= 8 * MIB
 
 
-def test_worker_serves_a_supervisor_that_was_not_restarted_since_0_9_0(tmp_path):
+def test_worker_serves_the_requests_of_the_last_release(tmp_path):
+    """A supervisor that was not restarted since an upgrade starts the new worker."""
     names = [backup_name(7, started_at) for started_at in (1_000, 2_000, 3_000)]
     for name in names:
         (tmp_path / name).write_bytes(b"data")
     with closing(BackupWorker(Config(backup_dir=str(tmp_path)))) as worker:
-        worker._settings = [str(tmp_path), ""]
+        worker._settings = [str(tmp_path), "", str(tmp_path), 0]
         worker.call("apply_retention", 7, names[-1], 2)
     assert sorted(path.name for path in tmp_path.iterdir()) == names[1:]
-
-
-def test_worker_serves_a_supervisor_that_was_not_restarted_since_0_10_0(monkeypatch):
-    names = [backup_name(7, started_at) for started_at in (1_000, 2_000, 3_000)]
-    with S3Mock() as server, closing(BackupWorker(Config(backup_dir=f"s3://{BUCKET}"))) as worker:
-        server.use(monkeypatch)
-
-        def apply_retention(newest_name, verdicts):
-            verdicts, warnings = worker.call("verify_backups", 7, newest_name, 2, verdicts)
-            assert not warnings
-            worker.call("apply_retention", 7, newest_name, 2, {name: row[0] for name, row in verdicts.items()})
-            return sorted(server.objects)
-
-        assert apply_retention("", {}) == []
-        server.objects |= dict.fromkeys(names, b"data")
-        assert apply_retention(names[-1], {}) == names
-        assert apply_retention(names[-1], {names[-1]: [True, 4, None, ""]}) == names[1:]
 
 
 @pytest.mark.parametrize(("new_target", "change"), [("/bin/false", "replaced"), ("missing", "removed")])

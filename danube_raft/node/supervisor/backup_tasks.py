@@ -6,7 +6,7 @@ released between backups. The supervisor's side is `backup_worker.py`.
 The first request has the settings. Each further one has the name of a method of `BackupTasks`, and its arguments. The
 process exits when either pipe closes, and first deletes its unfinished file.
 
-Between an upgrade and its restart, the supervisor of an older release starts this worker, so its requests stay valid.
+Between an upgrade and its restart, the supervisor of the last release starts this worker, so its requests stay valid.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Collection
 from contextlib import closing
 from pathlib import Path
 
@@ -49,7 +48,7 @@ class BackupTasks:
         return read_recipients(Path(self._recipients_file)) if self._recipients_file else []
 
     def _find_volume(self, snapshot_bytes: int) -> BackupVolume | None:
-        if is_url(self._backup_dir) or not self._data_dir:
+        if is_url(self._backup_dir):
             return None
         return BackupVolume(Path(self._backup_dir), Path(self._data_dir), self._low_space_bytes, snapshot_bytes)
 
@@ -106,24 +105,10 @@ class BackupTasks:
                 "backup_recipients_file: set it, or for unencrypted backups, move the encrypted ones elsewhere"
             )
 
-    def apply_retention(
-        self, cluster_id: int, newest_name: str, keep_count: int, verified_names: Collection[str] | None = None
-    ) -> None:
-        """Delete the expired backups. Only a supervisor of 0.10.0 sends `verified_names`."""
-        if verified_names is not None and is_url(self._backup_dir) and newest_name not in verified_names:
-            # That supervisor calls this before each backup too, when the newest objects may be failed uploads.
-            return
+    def apply_retention(self, cluster_id: int, newest_name: str, keep_count: int) -> None:
+        """Delete the expired backups."""
         if newest_name:
             delete_expired_files(self._location, cluster_id, newest_name, keep_count, self._on_progress)
-
-    def verify_backups(
-        self, _cluster_id: int, newest_name: str, _keep_count: int, verdict_by_name: dict[str, object]
-    ) -> tuple[dict[str, object], list[str]]:
-        """Serve a supervisor of 0.10.0, without reading a backup. Returns verdicts, and no warnings.
-
-        That supervisor has a verdict on each backup that it wrote, and passes the returned names to `apply_retention`.
-        """
-        return {name: verdict for name, verdict in verdict_by_name.items() if name == newest_name}, []
 
 
 def _send(kind: str = PROGRESS, value: object = "") -> None:
@@ -140,9 +125,7 @@ def main() -> None:
     prepare_child("danube-backup", os.getppid())
     # A service manager signals all processes of the node. The supervisor then stops this process.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    # A supervisor of 0.9.0 sends only two settings.
-    backup_dir, recipients_file, *space_settings = read_request()
-    data_dir, low_space_bytes = space_settings or ("", 0)
+    backup_dir, recipients_file, data_dir, low_space_bytes = read_request()
     while True:
         method, *arguments = read_request()
         try:

@@ -4,7 +4,7 @@
   therefore survives restarts, and nodes that share a location share the work.
 - A node takes at most one backup per `backup_ms` of its monotonic clock, whatever the wall clocks of the nodes say.
 - Only the node that holds the lease `BACKUP_LEASE_ID` takes a backup. If the store cannot grant the lease, because it
-  is full, overloaded or at feature level 1, a node takes its backup without the lease. The members then start in
+  is full or overloaded, or accepts no writes, a node takes its backup without the lease. The members then start in
   different seconds, so that none replaces the backup of another.
 - Clients can grant, renew and revoke that lease too. A node that has to wait therefore queries the other members. It
   keeps waiting only while one of them may be taking a backup, and then does without the lease.
@@ -41,7 +41,7 @@ from danube_raft.node.system.clocks import Instant
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.storage.snapshot_store import locate_snapshot
-from danube_raft.wire import client, features
+from danube_raft.wire import client
 from danube_raft.wire.cluster_operations import MemberReportOp, SnapshotRow, SnapshotTakeOp, StatusOp
 from danube_raft.wire.codec import as_named_tuple
 from danube_raft.wire.declarations import Operation, ResultT
@@ -159,7 +159,6 @@ class BackupScheduler:
         try:
             self._apply_pending_retention()
         except errors.DanubeRaftError as error:
-            # `doctor` up to 0.6.0 matches the start of this message.
             message = f"cannot delete old backups: {error.message}"
             log.warning("%s", message)
             return self._record_failure(message, is_retention=True)
@@ -222,10 +221,8 @@ class BackupScheduler:
     @contextmanager
     def _hold_lease(self) -> Iterator[None]:
         """Hold the backup lease for the duration of the block. Raises LeaseExists if it is another node's turn."""
-        # Feature level 1 rejects a lease with a chosen ID, and the rejection would count as a request error.
-        if self._request(StatusOp()).status["feature_level"] >= features.ETCD_LEASES:
-            with suppress(errors.NoSpace, errors.Overloaded):
-                self._try_grant_lease()
+        with suppress(errors.NoSpace, errors.Overloaded, errors.ProtocolVersion):
+            self._try_grant_lease()
         if self._renew_lease_at is None:
             self._wait_for_own_second()
         self._running_until = time.monotonic() + LEASE_TTL_MS / 1_000
@@ -276,7 +273,7 @@ class BackupScheduler:
         self._renew_lease_at = time.monotonic() + LEASE_TTL_MS / 4_000
 
     def _fetch_backup_running(self, node_id: int) -> bool | None:
-        """Whether a member is taking a backup; None if it is unreachable, or runs a release up to 0.10.0."""
+        """Whether a member is taking a backup; None if it is unreachable."""
         try:
             report = self._request(MemberReportOp(node_id=node_id, report="diagnostics")).report
         except errors.DanubeRaftError:
