@@ -8,7 +8,7 @@ Without that file, nothing here applies. The defaults depend on the other settin
 - No port opens on all interfaces if the user restricts any port to an address. Without a cluster key, an advertised
   address restricts its port too, because `insecure` may be meant for a private network.
 - No default contains the container's host name or IP address, because the next container has others.
-- Up to release 0.5.0, some commands stored their data in `./danube-data`. Such a container must find its store.
+- A container must find data in `./danube-data`, as stored by releases up to 0.5.0, and not start empty beside it.
 
 Where these rules leave an advertised port unreachable, or a choice between two stores, the command fails.
 """

@@ -20,7 +20,7 @@ STALL_TIMEOUT_MS = 30_000
 
 
 def compaction_revision(store: MetadataStore) -> int:
-    """The newest revision whose changes are compacted; 0 if there is none. Nodes of 0.2.0 report it only to admins."""
+    """The newest revision whose changes are compacted; 0 if there is none."""
     return int(store.status().get("compaction_revision", 0))
 
 

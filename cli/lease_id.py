@@ -17,7 +17,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from danube_raft.errors import InvalidArgument, LeaseNotFound, PermissionDenied, ProtocolVersion
+from danube_raft.errors import InvalidArgument, LeaseNotFound, PermissionDenied
 from danube_raft.wire.limits import MAX_LEASE_ID
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ def resolve_lease_id(store: MetadataStore, text: str) -> int:
 def _has_lease(store: MetadataStore, lease_id: int) -> bool:
     try:
         store.lease_time_to_live(lease_id)
-    except (LeaseNotFound, PermissionDenied, ProtocolVersion):
-        # The user cannot mean another user's lease, or an ID that is too large for the cluster's feature level.
+    except (LeaseNotFound, PermissionDenied):
+        # The user cannot mean another user's lease.
         return False
     return True

@@ -5,7 +5,7 @@ An updated file keeps its owner and mode, because a node may rely on group permi
 
 The commands must recognize the new cluster key in either position. The secret from `key next` therefore ends with a tag
 that is derived from the old secret. Unlike a comment, the tag survives key delivery and adds no line to a file that
-scripts edit. Only for keys without a tag, as releases up to 0.6.0 generate them, a comment names the old key.
+scripts edit. Only for keys without a tag, as stored by releases up to 0.6.0, a comment names the old key.
 """
 
 from __future__ import annotations

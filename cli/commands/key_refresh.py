@@ -113,7 +113,7 @@ def _fetch_port_keys(
             except Unauthenticated:
                 return ()
     if member["reachable"] is not False:
-        # Only an admin may use the peer links, and nodes up to 0.7.0 do not report their keys there.
+        # Only an admin may use the peer links.
         with suppress(DanubeRaftError, KeyError):
             return tuple(relay.member_report(member["node_id"], "diagnostics")["client_port_keys"])
     return None

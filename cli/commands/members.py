@@ -21,7 +21,7 @@ from danube_raft.errors import DanubeRaftError, NoLeader
 from ..options import Settings, with_settings
 from ..output import Format, column_headers, escape_controls, show, show_result, warn
 from ..progress import redraw_line, write_stderr
-from .node import UNKNOWN_VERSION, query_statuses
+from .node import query_statuses
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
@@ -251,7 +251,7 @@ def _show_members(store: MetadataStore, settings: Settings) -> None:
     versions = _query_versions(rows, settings)
     members_json = [{**row, "version": versions.get(row["node_id"])} for row in rows]
 
-    display_rows = [{**row, "version": row["version"] or UNKNOWN_VERSION} for row in members_json]
+    display_rows = [{**row, "version": row["version"] or "unknown"} for row in members_json]
     cells = [[_format_cell(row.get(name)) for name in _COLUMNS] for row in display_rows]
     lines = (" ".join(map("{}={}".format, _COLUMNS, row)) for row in cells)
     show(settings.format(Format.TABLE), members_json, column_headers(_COLUMNS), cells, lines)

@@ -490,8 +490,6 @@ def verify(
 _COLUMNS: Final = (
     "endpoint", "node_id", "role", "term", "leader_id", "commit_index", "applied_index", "revision", "keys", "version",
 )  # fmt: skip
-UNKNOWN_VERSION = "unknown"
-"""Nodes of release 0.1.0 do not report their version."""
 
 
 def _format_statuses(statuses: Sequence[EndpointStatus], output_format: Format) -> list[str]:
@@ -503,7 +501,7 @@ def _format_statuses(statuses: Sequence[EndpointStatus], output_format: Format) 
 def _format_row(entry: EndpointStatus) -> list[str]:
     if "error" in entry:
         return [entry["endpoint"], entry["error"]]
-    return [_format_cell(entry.get(name, UNKNOWN_VERSION if name == "version" else None)) for name in _COLUMNS]
+    return [_format_cell(entry.get(name)) for name in _COLUMNS]
 
 
 def _format_cell(value: Any) -> str:

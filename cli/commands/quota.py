@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from danube_raft.errors import DanubeRaftError, ProtocolVersion
+from danube_raft.errors import DanubeRaftError
 
 from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency
 from ..options import Settings, command_group, with_settings
@@ -48,8 +48,6 @@ def show(settings: Settings, consistency: CopyConsistencyOption = CopyConsistenc
             ranking = store._rank_prefixes(10, consistency.value)  # noqa: SLF001 -- groups are not in the public API
             prefixes = ranking.result()
             groups = ranking.list_groups()
-        except ProtocolVersion:
-            warn("cannot list the largest prefixes, because the node runs release 0.7.0 or older")
         except DanubeRaftError as error:
             warn(f"cannot list the largest prefixes: {error}")
         if output_format is not Format.JSON:

@@ -3,8 +3,8 @@
 The nodes decide that (`node/consensus/faults/spare_voters.py`). The leader's result takes precedence, because a
 follower cannot count a voter that it does not reach. Whatever is unknown means no.
 
-The nodes need seconds to detect a new fault, and have no result while a voter runs 0.6.0 or earlier. Before it says
-yes, the command therefore commits an entry that changes no key, and counts the voters that persist it.
+The nodes need seconds to detect a new fault. Before it says yes, the command therefore commits an entry that changes
+no key, and counts the voters that persist it.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def find_objection(store: MetadataStore, statuses: Sequence[NodeStatus], node: s
         raise PermissionDenied("--can-stop requires the access key of an admin")
 
     node_ids = _select_node_ids(status["members"], node)
-    if "spare_voters" in status and not node_ids <= set(status["stoppable_node_ids"]):
+    if not node_ids <= set(status.get("stoppable_node_ids", ())):
         return describe_unsafe_stop(status)
     try:
         return _test_replication(store, node_ids)

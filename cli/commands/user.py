@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
-from danube_raft.errors import ConfigInvalid, DanubeRaftError, InvalidArgument, Overloaded, PermissionDenied, Rejected
+from danube_raft.errors import ConfigInvalid, DanubeRaftError, InvalidArgument, PermissionDenied, Rejected
 from danube_raft.node.system.terminal import escape_for_terminal
 
 from ..confirmation import YesOption, confirm_changes
@@ -200,8 +200,6 @@ def _add_user_without_access_key(settings: Settings, name: str, has_password: bo
 
     otherwise_text = f"; otherwise {remedy}" if has_permissions else ""
     with settings.store() as store:
-        if snapshot:
-            _check_snapshot_permission_supported(store)
         with _warn_if_uncertain(
             f"user {name} may have been added, without permissions. If {_format_command('show', name)} does not find "
             f"the user, run this command again{otherwise_text}"
@@ -254,20 +252,8 @@ def _remove_user_if_rejected(
         raise
 
 
-def _check_snapshot_permission_supported(store: MetadataStore) -> None:
-    """Raise ProtocolVersion below feature level 4. A node of an older release would report only a surplus argument."""
-    from danube_raft.wire import features
-    from danube_raft.wire.feature_gate import feature_level_error
-
-    store.revision(consistency="linearizable")
-    if store.status().get("feature_level", features.BASE) < features.SNAPSHOT_PERMISSION:
-        raise feature_level_error("the snapshot permission", features.SNAPSHOT_PERMISSION)
-
-
 def _set_user(store: MetadataStore, name: str, permissions: _Permissions) -> None:
     """Replace a user's paths and flags, and state what the snapshot permission discloses."""
-    if permissions.snapshot:
-        _check_snapshot_permission_supported(store)
     store.set_user(name, **permissions._asdict())
     if permissions.snapshot and not permissions.admin:
         warn(
@@ -407,25 +393,9 @@ def remove(settings: Settings, name: UserArgument) -> None:
     The user's access keys, password and tokens are rejected from then on.
     """
     with settings.store() as store:
-        try:
-            removed_count = store.remove_user(name)
-        except Overloaded:
-            removed_count = _remove_without_session(store, name, settings.timeout_ms)
-        if not removed_count:
+        if not store.remove_user(name):
             fail(f"user {name} does not exist", NOT_FOUND)
     print_line(f"removed user {name}: its access keys are now rejected")
-
-
-def _remove_without_session(store: MetadataStore, name: str, timeout_ms: int) -> int:
-    """Remove a user who may have filled the session table, which has no reserve below `features.SESSION_RESERVE`.
-
-    The request is sent only once, so it cannot be applied twice.
-    """
-    from danube_raft.wire.user_operations import UserRemoveOp
-
-    op = UserRemoveOp(name=name)
-    call = store._pool.run(store._endpoints, op.declaration.name, op.to_wire(), timeout_ms, single_attempt=True)  # noqa: SLF001
-    return UserRemoveOp.read_result(call.fields).removed_count
 
 
 @key_app.command("add")

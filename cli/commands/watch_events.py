@@ -21,7 +21,7 @@ from itertools import chain
 from danube_raft.client.record import PUT, Event
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.sync.watch import Watch
-from danube_raft.errors import DanubeRaftError, NoConnection, NoLeader, ProtocolVersion, Timeout
+from danube_raft.errors import DanubeRaftError, NoConnection, NoLeader, Timeout
 
 from ..options import Settings
 from ..output import format_key, warn
@@ -59,20 +59,11 @@ class WatchEvents:
 
     def __iter__(self) -> Iterator[Event]:
         """Yield events until stdout closes. Raises Timeout after --wait, and the errors of the client."""
-        for event in self._read_events():
+        watch, initial_events = self._start_watch()
+        for event in chain(initial_events, self._follow(watch)):
             self._check_wait_deadline()
             if self._query.prefix or event.key == self._query.key:
                 yield event
-
-    def _read_events(self) -> Iterator[Event]:
-        watch, initial_events = self._start_watch()
-        yield from initial_events
-        try:
-            yield from self._follow(watch)
-        except ProtocolVersion:
-            # A node of release 0.1.0 can only watch prefixes.
-            watch.close()
-            yield from self._follow(self._open_watch(watch.revision + 1, exact=False))
 
     def _start_watch(self) -> tuple[Watch, list[Event]]:
         """Open the watch and read its initial events. Without --timeout, the cluster has all of --wait to respond."""
@@ -81,7 +72,7 @@ class WatchEvents:
         while True:
             try:
                 if watch is None:
-                    watch = self._open_watch(query.from_revision, exact=bool(query.key) and not query.prefix)
+                    watch = self._open_watch()
                 if not query.initial or not watch.revision:
                     return watch, []
                 return watch, self._read_initial_events(watch.revision)
@@ -99,15 +90,15 @@ class WatchEvents:
                     text = f"cannot start the watch within the {query.wait_ms} ms of --wait; last attempt: {error}"
                     raise type(error)(text) from error
 
-    def _open_watch(self, revision: int | None, *, exact: bool) -> Watch:
+    def _open_watch(self) -> Watch:
         query = self._query
         return self._store.watch(
             query.key,
-            from_revision=revision,
+            from_revision=query.from_revision,
             prev=query.prev,
             keys_only=query.keys_only,
             latest=query.latest,
-            exact=exact,
+            exact=bool(query.key) and not query.prefix,
         )
 
     def _read_initial_events(self, revision: int) -> list[Event]:

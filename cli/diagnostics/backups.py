@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from danube_raft.backup.catalog import CLOCK_TOLERANCE_S
 from danube_raft.wire.status import NO_SPACE, PYTHON_REPLACED, NodeDiagnostics
 
 from ..output import format_bytes, format_duration
@@ -29,8 +28,6 @@ def check_backups(survey: Survey) -> list[Finding]:
         elif diagnostics["backup_error"]:
             if age_ms is not None:
                 last_success = f"the last successful backup is {format_duration(age_ms)} old"
-            elif diagnostics["backup_at_ms"]:
-                last_success = "the last successful backup is from before its clock was set back"
             else:
                 last_success = "the node has found no earlier backup since it started"
             findings.append(
@@ -41,9 +38,6 @@ def check_backups(survey: Survey) -> list[Finding]:
                     "`danube-raft snapshot save`",
                 )
             )
-        elif age_ms is None and diagnostics["backup_at_ms"]:
-            text = f"the latest backup of {node.name} is from before its clock was set back, so its age is unknown"
-            findings.append(Finding(WARNING, text, "if this persists, check that its backup_dir is responsive"))
         elif age_ms is not None and age_ms > 2 * diagnostics["backup_ms"] + 60_000:
             text = f"the latest backup of {node.name} is {format_duration(age_ms)} old"
             findings.append(Finding(WARNING, text, "check that its backup_dir is responsive"))
@@ -62,14 +56,10 @@ def check_backups(survey: Survey) -> list[Finding]:
 
 
 def _find_backup_age_ms(diagnostics: NodeDiagnostics) -> int | None:
-    """Return the age of the node's latest backup; None if it has none, or if the age is unknown."""
+    """Return the age of the node's latest backup; None if it has none."""
     if not diagnostics["backup_at_ms"]:
         return None
-    age_ms = diagnostics["wall_ms"] - diagnostics["backup_at_ms"]
-    if age_ms < -1_000 * CLOCK_TOLERANCE_S:
-        # Nodes up to 0.9.0 do not adjust the time of the backup when their clock is set.
-        return None
-    return max(0, age_ms)
+    return max(0, diagnostics["wall_ms"] - diagnostics["backup_at_ms"])
 
 
 def _check_space(node_name: str, diagnostics: NodeDiagnostics) -> list[Finding]:

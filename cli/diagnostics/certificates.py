@@ -52,7 +52,6 @@ def _list_expiries(diagnostics: NodeDiagnostics) -> Iterator[_Expiry]:
     if expiry_s := diagnostics.get("etcd_certificate_expiry_seconds"):
         yield _Expiry("etcd_cert_file", expiry_s, expiry_s)
     if expiry_s := diagnostics.get("etcd_client_ca_expiry_seconds"):
-        # Nodes up to 0.9.0 report only the earliest expiry.
         latest_expiry_s = diagnostics.get("etcd_client_ca_latest_expiry_seconds") or expiry_s
         yield _Expiry("etcd_client_ca_file", expiry_s, latest_expiry_s)
     if expiry_s := diagnostics.get("raft_certificate_expiry_seconds"):

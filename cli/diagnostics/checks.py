@@ -50,7 +50,7 @@ def check_permissions(survey: Survey) -> list[Finding]:
     if not survey.responding_nodes or survey.nodes_with_diagnostics:
         return []
     text = "skipped the checks of disks, hosts, elections, restarts and etcd ports"
-    return [Finding(NOTE, text, "they require an admin's access key and nodes newer than 0.1.0")]
+    return [Finding(NOTE, text, "they require an admin's access key")]
 
 
 CHECKS: dict[str, Callable[[Survey], list[Finding]]] = {

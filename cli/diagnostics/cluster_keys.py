@@ -53,7 +53,7 @@ def check_cluster_keys(survey: Survey) -> list[Finding]:
 
     if unchecked_names := [node.name for node in survey.nodes if node.member and node.name not in port_keys]:
         text = f"the cluster keys of {', '.join(unchecked_names)} were not checked"
-        return [Finding(NOTE, text, "the check requires a responding node newer than 0.7.0")]
+        return [Finding(NOTE, text, "the check requires a responding node")]
     if len(port_keys[nodes[0].name]) > 1:
         advice = "complete the rotation: see docs/operate/secure.md#rotate-the-cluster-key"
         return [Finding(NOTE, "all members have the same two cluster keys", advice)]

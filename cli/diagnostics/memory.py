@@ -24,11 +24,6 @@ MEMORY_PER_CONNECTION_BYTES = 64 << 10
 """An upper estimate for an idle client connection. A restart does not return this memory for long."""
 
 
-def _state_memory_bytes(status: NodeStatus) -> int:
-    """The size of the store in memory. Releases up to 0.4.0 count that size against the quota."""
-    return status.get("state_memory_bytes", status["state_bytes"])
-
-
 def blame_memory_use(finding: Finding, status: NodeStatus) -> Finding:
     """Rewrite a finding about a store that fills the memory if leases or the history use most of that memory."""
     lease_count = status.get("leases", 0)
@@ -42,7 +37,7 @@ def _check_quota_fits(survey: Survey) -> list[Finding]:
     """Report the nodes whose memory is too small for the quota, in one finding about the smallest of them."""
     findings_by_name = {}
     nodes = [node for node in survey.nodes_with_state if "memory_limit_bytes" in node.status]
-    store_bytes = max((_state_memory_bytes(node.status) for node in nodes), default=0)
+    store_bytes = max((node.status["state_memory_bytes"] for node in nodes), default=0)
     for node in sorted(nodes, key=lambda node: node.status["memory_limit_bytes"]):
         status = node.status
         finding = describe_oversized_quota(
@@ -68,7 +63,7 @@ def check_quota_fits_cluster(status: NodeStatus, quota_bytes: int) -> list[Findi
         f"the quota does not fit in the memory of node {status['memory_node_id']}, so the cluster rejects growth at "
         f"{format_bytes(capacity_bytes)}"
     )
-    store_bytes = int(quota_bytes * memory_per_quota_byte(status["state_bytes"], _state_memory_bytes(status)))
+    store_bytes = int(quota_bytes * memory_per_quota_byte(status["state_bytes"], status.get("state_memory_bytes", 0)))
     return [Finding(WARNING, text, f"give each node {required_memory_bytes(store_bytes) // MIB} MiB of memory")]
 
 
@@ -145,7 +140,7 @@ def check_memory(survey: Survey) -> list[Finding]:
             continue
         free_bytes_per_node.append(free_bytes)
         findings += _check_retained_memory(node, free_bytes)
-        store_bytes = _state_memory_bytes(node.status) if "state_bytes" in node.status else 0
+        store_bytes = node.status.get("state_memory_bytes", 0)
         needed_bytes = MIN_FREE_MEMORY_BYTES + store_bytes // STEP_MEMORY_DIVISOR
         if free_bytes < needed_bytes:
             text = (

@@ -6,7 +6,6 @@ from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY, SPACE_AVAILABLE, se
 from danube_raft.wire.status import KILLED, OUT_OF_MEMORY, PLANNED_TRANSFER
 
 from ..output import format_duration
-from .clocks import MAX_CLOCK_SKEW_MS
 from .election_log import merge_election_events
 from .finding import NOTE, OK, WARNING, Finding, findings_or_ok
 from .survey import Survey
@@ -23,9 +22,6 @@ _ADVICE_BY_RESTART_CODE = {
 
 
 def _describe_age(age_ms: int) -> str:
-    """Nodes up to 0.9.0 do not adjust the times of past events when their clock is set."""
-    if age_ms < -MAX_CLOCK_SKEW_MS:
-        return "before its clock was set back"
     return f"{format_duration(max(0, age_ms))} ago"
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 
 from danube_raft.kv.limits import FEATURE_LEVEL
-from danube_raft.wire import features
 
 from ..output import format_duration
 from .finding import NOTE, OK, PROBLEM, WARNING, Finding, findings_or_ok
@@ -65,23 +64,17 @@ def check_versions(survey: Survey) -> list[Finding]:
     """Report an unfinished rolling upgrade."""
     nodes_by_version: dict[str, list[str]] = {}
     for node in survey.responding_nodes:
-        nodes_by_version.setdefault(node.status.get("version", "0.1.0"), []).append(node.name)
+        nodes_by_version.setdefault(node.status.get("version", "unknown"), []).append(node.name)
     if len(nodes_by_version) > 1:
         text = "; ".join(f"{version} on {', '.join(node_names)}" for version, node_names in nodes_by_version.items())
         return [Finding(WARNING, text, "finish the rolling upgrade")]
 
-    feature_level = max(
-        (node.status.get("feature_level", features.BASE) for node in survey.nodes_with_state), default=0
-    )
+    feature_level = max((node.status.get("feature_level", 0) for node in survey.nodes_with_state), default=0)
     if 0 < feature_level < FEATURE_LEVEL:
         text = f"{next(iter(nodes_by_version))}, with feature level {feature_level} of {FEATURE_LEVEL}"
-        upgrade_blocking_keys_text = "the key /danube-raft/hold-feature-level"
-        if feature_level < features.RESERVED_KEYS:
-            upgrade_blocking_keys_text += " or a key below /danube-raft/counters/"
         advice = (
-            "the level rises automatically once all members are upgraded, "
-            f"unless {upgrade_blocking_keys_text} exists; a "
-            "downgrade is then impossible"
+            "the level rises automatically once all members are upgraded, unless the key "
+            "/danube-raft/hold-feature-level exists; a downgrade is then impossible"
         )
         return [Finding(NOTE, text, advice)]
     return [Finding(OK, f"{version} on all responding nodes") for version in nodes_by_version]

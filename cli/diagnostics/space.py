@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from danube_raft.kv.limits import DEFAULT_QUOTA_BYTES, QUOTA_BYTES_PER_LEASE
+from danube_raft.kv.limits import QUOTA_BYTES_PER_LEASE
 from danube_raft.kv.record import MEMORY_BYTES_PER_LEASE
 from danube_raft.node.alarms import find_alarms
 from danube_raft.node.condition import FULL_DISK, FULL_STORE, LEASE_REMEDY, LOW_SPACE, Condition
-from danube_raft.wire import features
 from danube_raft.wire.status import NodeStatus, QuotaStatus
 
 from ..output import format_bytes
@@ -20,18 +19,13 @@ HISTORY_OVERSHOOT_FACTOR = 1.25
 """The history exceeds `history_max_bytes` by this factor before it is compacted."""
 
 
-def node_quota_bytes(status: NodeStatus) -> int:
-    """The quota in a node's status. Releases up to 0.3.0 do not report it, and always have the default."""
-    return status.get("quota_bytes", DEFAULT_QUOTA_BYTES)
-
-
 def find_usage(survey: Survey) -> QuotaStatus | None:
     """The quota and the size of the store on the most up-to-date node, or None if no node has reported them."""
-    statuses = [node.status for node in survey.nodes_with_state if "state_bytes" in node.status]
+    statuses = [node.status for node in survey.nodes_with_state if "quota_bytes" in node.status]
     if not statuses:
         return None
     newest_status = max(statuses, key=lambda status: status.get("applied_index", 0))
-    return {"quota_bytes": node_quota_bytes(newest_status), "state_bytes": newest_status["state_bytes"]}
+    return {"quota_bytes": newest_status["quota_bytes"], "state_bytes": newest_status["state_bytes"]}
 
 
 def describe_usage(usage: QuotaStatus) -> str:
@@ -94,20 +88,15 @@ def _check_usage(all_statuses: Iterable[NodeStatus], usage: QuotaStatus) -> list
 def _check_quota_settings(survey: Survey, quota_bytes: int) -> list[Finding]:
     """Report each node whose setting `quota_bytes` has no effect."""
     findings = []
-    required_level = features.STORED_QUOTA
     for node in survey.nodes_with_state:
         configured_bytes = node.status.get("configured_quota_bytes", 0)
         if configured_bytes in (0, quota_bytes):
             continue
         text = f"{node.name} has quota_bytes = {configured_bytes}, but the cluster's quota is {quota_bytes} bytes"
-        if node.status["feature_level"] < required_level:
-            remedy = f"finish the upgrade: the setting takes effect at feature level {required_level}"
-        else:
-            remedy = (
-                f"set `quota_bytes: {quota_bytes}` in the node's configuration, or remove the setting. To change the "
-                "cluster's quota instead, use `danube-raft quota set`"
-            )
-
+        remedy = (
+            f"set `quota_bytes: {quota_bytes}` in the node's configuration, or remove the setting. To change the "
+            "cluster's quota instead, use `danube-raft quota set`"
+        )
         findings.append(Finding(WARNING, text, remedy))
     return findings
 

@@ -4,11 +4,12 @@ The nodes are queried concurrently, so dead nodes cost one timeout. A survey nee
 Every address of an endpoint's name is queried, because the name of a service stands for several nodes.
 A member that has no client address of its own, or that this host cannot reach, is queried through a responding node,
 which relays the request over its peer link.
-Any field may be missing, because nodes return fewer fields to non-admin users and 0.1.0 nodes report fewer fields.
+Any field may be missing, because nodes return fewer fields to non-admin users.
 """
 
 from __future__ import annotations
 
+import re
 import socket
 import time
 from collections import Counter
@@ -26,16 +27,15 @@ from danube_raft.client.core.port_diagnosis import PortState, diagnose_client_po
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.config import normalize_address, normalize_addresses
 from danube_raft.config.thresholds import FSYNC_STALL_MS
-from danube_raft.errors import DanubeRaftError, NoConnection, Timeout, Unauthenticated
+from danube_raft.errors import DanubeRaftError, NoConnection, ProtocolVersion, Timeout, Unauthenticated
 from danube_raft.net import UNIX_PREFIX, expand_endpoint, is_unix_endpoint, resolve
 from danube_raft.node.condition import Condition
 from danube_raft.node.readiness import WAITING_FOR_DISK
 from danube_raft.wire.address import split_host_port
 from danube_raft.wire.entry import MemberChangeRecord
-from danube_raft.wire.status import MemberStatus, NodeDiagnostics, NodeStatus
+from danube_raft.wire.status import OUT_OF_MEMORY, MemberStatus, NodeDiagnostics, NodeStatus
 
 from ..client_addresses import clear_shared_addresses, find_shared_addresses
-from .legacy_texts import add_missing_codes, is_out_of_memory_rejection
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -264,11 +264,19 @@ def _attach_member(
 
 
 def _can_test_links(node: SurveyedNode) -> bool:
-    """Whether the node is a voting follower in contact with its leader, and sends reports to its peers."""
+    """Whether the node is a voting follower in contact with its leader."""
     status = node.status
     is_following = status.get("leader_id") and not node.is_leader and node.member.get("reachable")
-    # Nodes up to 0.3.0 send no reports, and have no `quota_bytes`.
-    return bool(is_following and node.member["kind"] == "voter" and status.get("serves") and "quota_bytes" in status)
+    return bool(is_following and node.member["kind"] == "voter" and status.get("serves"))
+
+
+def _check_version(node: SurveyedNode) -> None:
+    """Raise ProtocolVersion if the node is too old to report what the checks read."""
+    if "version" not in node.status or re.match(r"0\.(\d|10)\.", node.status["version"]):
+        raise ProtocolVersion(
+            f"cannot check {node.name}, because it runs a release before 0.11.0: upgrade it, or use the command of "
+            "its release"
+        )
 
 
 class Surveyor:
@@ -295,7 +303,7 @@ class Surveyor:
         self._members: list[MemberStatus] = []
 
     def collect(self) -> Survey:
-        """Query all nodes."""
+        """Query all nodes. With diagnostics, raises ProtocolVersion if a node is too old."""
         survey = self._query_cluster()
         endpoint = self._endpoints[0]
         if is_unix_endpoint(endpoint):
@@ -504,7 +512,7 @@ class Surveyor:
             node.status = node.fetch_report(self._store, "status")
         except DanubeRaftError as error:
             node.error = error.message
-            node.is_out_of_memory = is_out_of_memory_rejection(error)
+            node.is_out_of_memory = error.details == OUT_OF_MEMORY
             node.is_waiting_for_disk = error.details == WAITING_FOR_DISK
             node.has_rejected_key = isinstance(error, Unauthenticated)
             return error
@@ -512,11 +520,12 @@ class Surveyor:
         return None
 
     def _fetch_diagnostics(self, node: SurveyedNode) -> None:
-        # Only admins receive the counters. 0.1.0 nodes report no version and do not support diagnostics.
-        if self._wants_diagnostics and "counters" in node.status and "version" in node.status:
+        # Only admins receive the counters.
+        if self._wants_diagnostics and "counters" in node.status:
+            _check_version(node)
             started_at = time.monotonic()
             with suppress(DanubeRaftError):
-                node.diagnostics = add_missing_codes(node.fetch_report(self._store, "diagnostics"))
+                node.diagnostics = node.fetch_report(self._store, "diagnostics")
                 node.round_trip_ms = 1_000 * (time.monotonic() - started_at)
                 midpoint_ms = 1_000 * time.time() - node.round_trip_ms / 2
                 node.clock_offset_ms = node.diagnostics["wall_ms"] - midpoint_ms

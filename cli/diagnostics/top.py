@@ -85,8 +85,6 @@ def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn =
 
     def query_usage(node: SurveyedNode) -> NodeUsage | DanubeRaftError:
         try:
-            if node.status and "version" not in node.status:
-                return DanubeRaftError(f"{node.name} runs 0.1.0, which does not report its load: upgrade it")
             if node.status and "counters" not in node.status:
                 # Only admins receive the counters. The web UI polls, and each rejected request would count as an error
                 # on the node.

@@ -65,7 +65,7 @@ def find_counters(
     """For each record with the form of a counter, whether it is one; None if this user may not read the marks."""
     keys = [record.key for record in records if may_be_counter(record.key, record.raw or b"", record.lease)]
     if not keys or store.status().get("feature_level", features.BASE) == features.BASE:
-        # This level reserves the whole prefix, and has no marks.
+        # A store that cannot rise from this level can still be exported. It reserves the prefix, and has no marks.
         return dict.fromkeys(keys, True)
 
     counters: dict[str | bytes, bool | None] = dict.fromkeys(keys, None)

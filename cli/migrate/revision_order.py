@@ -17,7 +17,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 MAX_BATCH_STEPS = 128
-"""Changes in one transaction. Every release accepts this many."""
+"""Changes in one transaction. A node accepts this many, whatever its settings."""
 MAX_BATCH_BYTES = 1 << 19
 """Keys and values in one transaction; a single larger value gets its own."""
 

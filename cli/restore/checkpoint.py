@@ -6,7 +6,7 @@ only if the revision is compacted. The times of revisions are compacted too, so 
 records which revision the time has selected.
 
 Format: a MessagePack stream of `KeyVersion` tuples, then the SHA-256 of `_CHECKSUM_PREFIX` and that stream. Only the
-owner can read the file. A legacy checkpoint, which release 0.3.0 wrote, has the SHA-256 of the stream alone. Its values
+owner can read the file. A legacy checkpoint, stored by release 0.3.0, has the SHA-256 of the stream alone. Its values
 are correct, but it may lack keys, because that release read revisions in the gap of an imported history.
 """
 

@@ -19,7 +19,6 @@ from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Key, Outcome, Txn, when
 from danube_raft.config import Config
 from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge
-from danube_raft.wire import features
 from danube_raft.wire.byte_key import AnyKey, key_bytes, next_key, prefix_end, to_key
 
 from ..migrate.dump_format import read_request_limit
@@ -124,7 +123,7 @@ class RestoreScope:
         return False
 
     def history_limits(self, is_one_revision: bool = False) -> HistoryLimits:
-        """The limits of the history. Nodes before 0.4.0 do not report them, and are assumed to use the defaults.
+        """The limits of the history. If the node does not report them to this user, the defaults are assumed.
 
         With `is_one_revision`, the limits apply to events that share a revision, as those of a transaction do.
         """
@@ -173,7 +172,7 @@ def write_plan(scope: RestoreScope, plan: RestorePlan, tally: RestoreTally, on_p
         for _, target, _ in group:
             if target is not None and target.ttl_ms and target.lease not in new_lease_ids:
                 new_lease_ids[target.lease] = scope.store.lease_grant(target.ttl_ms)
-        txns = (_build_compare_and_swap_txn(scope, change, new_lease_ids) for change in group)
+        txns = (_build_compare_and_swap_txn(change, new_lease_ids) for change in group)
         scope.store.txn_many(txns, on_result=on_result, on_error=on_error)
 
 
@@ -198,15 +197,15 @@ def _split_into_unordered_batches(changes: list[KeyRestore]) -> Iterator[list[Ke
     yield from ([change] for _, change in sorted(queue_items))
 
 
-def _build_compare_and_swap_txn(scope: RestoreScope, change: KeyRestore, new_lease_ids: dict[int, int]) -> Txn:
+def _build_compare_and_swap_txn(change: KeyRestore, new_lease_ids: dict[int, int]) -> Txn:
     key = Key(to_key(change.key))
     target = change.target
     current = change.current
     guard = key.is_absent() if current is None else key.has(mod_revision=current.mod_revision)
     if target is None:
         return when(guard).then(key.delete())
-    if change.keeps_lease and scope.status.get("feature_level", features.BASE) >= features.ETCD_TRANSACTIONS:
-        # Below feature level 10, a put cannot name the lease of a TTL. Level 1 lacks `keep_lease`.
+    if change.keeps_lease:
+        # Below feature level 10, a put cannot name the lease of a TTL.
         return when(guard).then(key.put(target.value, keep_lease=True))
     lease = new_lease_ids[target.lease] if target.ttl_ms else target.lease
     return when(guard).then(key.put(target.value, lease=lease, keep_lease=False))

@@ -30,7 +30,6 @@ from danube_raft.wire.status import CLIENT_CONNECTIONS
 
 from ..diagnostics.checks import LEVELS, CheckResult, run_checks
 from ..diagnostics.election_log import merge_election_events
-from ..diagnostics.space import node_quota_bytes
 from ..diagnostics.survey import Survey, SurveyedNode, Surveyor
 from ..diagnostics.top import SortColumn, collect_load
 from ..json_text import is_json
@@ -98,10 +97,10 @@ def _node_json(node: SurveyedNode) -> dict[str, Any]:
             name: status.get(name)
             for name in ("role", "term", "disk_free_bytes", "keys", "revision", "state_bytes", "watchers")
         },
-        "quota_bytes": node_quota_bytes(status) if "state_bytes" in status and not node.is_empty else None,
+        "quota_bytes": None if node.is_empty else status.get("quota_bytes"),
         "is_stuck": node.has_overdue_fsync,
         "low_space": node.condition.has(LOW_SPACE, FULL_DISK),
-        "version": status.get("version", "0.1.0") if status else None,
+        "version": status.get("version"),
         "connections": status.get("counters", {}).get(CLIENT_CONNECTIONS),
         **{name: diagnostics.get(name, ()) for name in ("requests", "syncs")},
     }

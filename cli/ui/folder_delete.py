@@ -18,14 +18,11 @@ from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Prefix, when
 from danube_raft.errors import Compacted, InvalidArgument, Uncertain
 from danube_raft.kv.limits import QUOTA_BYTES_PER_VERSION
-from danube_raft.kv.record import RECORD_OVERHEAD_BYTES
 from danube_raft.node.condition import FULL_DISK, FULL_STORE, LOW_MEMORY, LOW_SPACE, Condition
-from danube_raft.wire import features
 from danube_raft.wire.arguments import COUNTERS_PREFIX, LEGACY_USERS_PREFIX, RESERVED_PREFIXES
 from danube_raft.wire.byte_key import key_bytes, to_key
 from danube_raft.wire.limits import MAX_READ_RECORDS
 
-from ..diagnostics.space import node_quota_bytes
 from ..key_history import retained_changes
 from ..output import shell_quote
 from ..restore.cluster import RestoreScope, record_to_key_version
@@ -88,14 +85,13 @@ def _is_out_of_space(scope: RestoreScope) -> bool:
 def _would_undo_exceed_quota(scope: RestoreScope, revision: int) -> bool:
     """Whether the tombstones and a second copy of the folder exceed the free space. Reads at most that many bytes."""
     state_bytes = scope.status.get("state_bytes", 0)
-    quota_bytes = node_quota_bytes(scope.status)
-    free_bytes = quota_bytes - state_bytes
+    free_bytes = scope.status.get("quota_bytes", 0) - state_bytes
     # Neither the tombstones nor the copy are larger than the store.
     if free_bytes >= 2 * state_bytes:
         return False
-    has_etcd_quota = scope.status.get("feature_level", features.BASE) >= features.ETCD_QUOTA
-    overhead_bytes = QUOTA_BYTES_PER_VERSION if has_etcd_quota else RECORD_OVERHEAD_BYTES
-    sizes = (2 * (overhead_bytes + len(version.key)) + len(version.value) for version in scope.versions_at(revision))
+    sizes = (
+        2 * (QUOTA_BYTES_PER_VERSION + len(version.key)) + len(version.value) for version in scope.versions_at(revision)
+    )
     return any(total_bytes > free_bytes for total_bytes in accumulate(sizes))
 
 

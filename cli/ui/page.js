@@ -33,8 +33,7 @@ function routeKeys(folder, key) {
 }
 
 function route() {
-  const {view, folder, key, query, isLegacy} = currentRoute();
-  if (isLegacy) history.replaceState(null, "", viewHref(view, folder, key));
+  const {view, folder, key, query} = currentRoute();
   for (const link of document.querySelectorAll("nav a")) {
     const name = parseRoute(link.hash).view;
     link.ariaCurrent = name === view ? "page" : null;

@@ -6,7 +6,7 @@
 //   #keys?prefix=/config/&new            the form for a new key
 //
 // The scripts identify a key by its id, the hexadecimal digits of its bytes. A link has the same bytes percent-encoded,
-// so it works for any key. Bookmarks of release 0.3.0 have the form #view/FOLDER_ID/KEY_ID.
+// so it works for any key.
 
 import {$, h} from "./dom.js";
 
@@ -48,13 +48,8 @@ export const leaseHref = id => `#leases?lease=${encodeURIComponent(id)}`;
 export const leaseLink = id => h("a", {class: "data", href: leaseHref(id)}, id);
 
 export function parseRoute(hash) {
-  const [, name, separator, rest] = /^#?([^/?]*)(.?)(.*)$/s.exec(hash),
+  const [, name, rest] = /^#?([^?]*)\??(.*)$/s.exec(hash),
     view = $(`view-${name}`) ? name : "cluster";
-  if (separator === "/") {
-    const [folder, key = ""] = rest.split("/"),
-      validId = id => (/^([\da-f]{2})*$/i.test(id) ? id.toLowerCase() : "");
-    return {view, folder: validId(folder), key: key === "new" ? key : validId(key), query: {}, isLegacy: true};
-  }
   const query = Object.fromEntries(rest.split("&").map(field => /^([^=]*)=?(.*)$/s.exec(field).slice(1))),
     key = urlTextToId(query.key ?? "");
   const folder = "prefix" in query ? urlTextToId(query.prefix) : parentFolder(key);

@@ -30,10 +30,7 @@ def key_contains_text(key: str | bytes, text: str) -> bool:
 
 
 def _permitted_key_ranges(permissions: EffectivePermissions, search_span: Span) -> list[Span]:
-    """The readable parts of a span, sorted by start.
-
-    They are not merged, because older nodes reject a range that spans two paths.
-    """
+    """The readable parts of a span, sorted by start. They may overlap."""
     grants = [grant for role in (permissions.roles or {}).values() for grant in role if grant.access != WRITE_ACCESS]
     spans = [search_span] if permissions.admin else [*permissions.read.spans(), *map(permission_span, grants)]
     return sorted((part for span in spans for part in intersect([span], search_span)), key=lambda span: span[0])

@@ -1,7 +1,7 @@
 """Parses, classifies and compares the `host:port` addresses of settings and members.
 
-An address is stored, sent and resolved as it was spelled, because earlier releases compare spellings and a trailing dot
-matters to DNS. Two spellings are the same address if they have the same normal form, which `normalize_host` defines:
+An address is stored, sent and resolved as it was spelled, because a trailing dot matters to DNS. Two spellings are the
+same address if they have the same normal form, which `normalize_host` defines:
 
     Node-1.Example.:02380     node-1.example:2380
     [2001:DB8:0:0::1]:2380    [2001:db8::1]:2380

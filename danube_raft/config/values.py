@@ -73,7 +73,7 @@ def expand_path(value: Any) -> str:
     """Parse a path. `~` expands to the home directory, unless the literal path exists."""
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
-    # Release 0.1.0 did not expand `~`, so a node may have its data in a directory with that name.
+    # Data stored by release 0.1.0 may be in a directory named `~`, and the node must not start empty elsewhere.
     if isinstance(value, str) and os.path.exists(value):  # noqa: PTH110 -- Path.exists raises for invalid names
         return value
     text = _parse_text(value)

@@ -318,7 +318,7 @@ def _prepare_member_dir(
     data_dir.acquire_for_conversion(DATA_DIR_LOCK_WAIT_MS)
     try:
         if data_dir.migrate_store():
-            log.info("moved the store into %s; before a downgrade, see docs/operate/upgrade.md", data_dir.member_dir)
+            log.info("moved the store into %s", data_dir.member_dir)
         if data_dir.needs_conversion():
             return _convert_etcd_data(config, data_dir, stop_descriptors, known_keys, view)
         data_dir.create_store_dir()

@@ -5,7 +5,7 @@
     detector --set_fault--> Condition of its process --local.Faults--> kv-server (admission), supervisor (probes)
                                                      --status_fields--> `status` --from_status--> clients of the node
 
-The clients include the etcd port and `doctor`. `from_status` reads the status of every release.
+The clients include the etcd port and `doctor`.
 
 To add a kind of fault, add a row, and call `set_fault` from a detector. If the fault prevents voting, its detector also
 calls `Core.become_passive`.
@@ -21,7 +21,7 @@ from typing import Any, Final
 from danube_raft.config import MIB
 from danube_raft.errors import NoLeader, NoSpace, Rejected
 from danube_raft.kv.record import MEMORY_BYTES_PER_LEASE
-from danube_raft.node.readiness import Reason, first_sentence
+from danube_raft.node.readiness import Reason
 from danube_raft.wire import client, local
 
 LEASE_REMEDY = "find unused leases with `danube-raft lease list` and revoke them"
@@ -96,7 +96,7 @@ FAULTS: Final = (
         Ability(0),
         "{}",
         "check seed_nodes, which must list the nodes of one cluster only",
-        details=lambda status: (first_sentence(str(status["other_cluster"])),),
+        details=lambda status: (status["other_cluster"],),
     ),
     BLOCKED_BY_OTHER_CLUSTER := Fault(
         "blocked_by_other_cluster",

@@ -31,19 +31,11 @@ NO_SPACE_FOR_SNAPSHOT_MESSAGE = (
     "or try another node"
 )
 OUT_OF_MEMORY_REMEDY = "raise the memory limit and restart the node, then delete keys or keep the higher limit"
-"""Ends the description of a process that ran out of memory. `doctor` up to 0.6.0 matches this text."""
+"""Ends the description of a process that ran out of memory."""
 WAITING_FOR_DISK = "waiting_for_disk"
 """The `details` of a node's rejections while its supervisor cannot stop or start the core processes."""
 SPACE_AVAILABLE = "space_available"
 """The code of the restart with which a node leaves read-only mode."""
-
-
-def first_sentence(report: str) -> str:
-    """The first sentence of a status field.
-
-    Nodes of 0.2.0 append destructive advice, which the finding alone does not justify.
-    """
-    return report.partition(". ")[0]
 
 
 def missing_member_reasons(status: CoreStatus) -> list[Reason]:
@@ -57,7 +49,7 @@ def missing_member_reasons(status: CoreStatus) -> list[Reason]:
     if not status.get("lost"):
         return [reason]
     remedy = "check whether its data volume is mounted and data_dir is correct"
-    return [reason, Reason(first_sentence(status["lost"]), remedy)]
+    return [reason, Reason(status["lost"], remedy)]
 
 
 def describe_unsafe_stop(status: CoreStatus) -> str:
@@ -65,7 +57,7 @@ def describe_unsafe_stop(status: CoreStatus) -> str:
     if status.get("leader_id") == 0 or "members" not in status:
         return "this node has no leader"
     if "healthy_voter_ids" not in status:
-        return "a voter may run 0.6.0 or earlier; use `danube-raft node status --can-stop`"
+        return "this node does not know which voters are healthy"
     voters = [member for member in status["members"] if member["kind"] != "learner"]
     addresses = [voter["raft_addr"] for voter in voters if voter["node_id"] not in status["healthy_voter_ids"]]
     if not addresses:

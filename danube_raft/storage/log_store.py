@@ -9,8 +9,8 @@ least the last entry's term. `open` reads the whole log, checks these invariants
 rejects the log on any violation. `repair` keeps the prefix before the corruption, for a node that rejoins under a new
 ID.
 
-The term starts (`wire/term_starts.py`) of purged entries are stored with the purge point to which they belong. Releases
-up to 0.3.0 purge without updating them, so they are ignored if that index does not match.
+The term starts (`wire/term_starts.py`) of purged entries are stored with the purge point to which they belong. They are
+ignored if that index does not match, as in a log stored by a release up to 0.3.0.
 
 After any failure, the store rejects all operations until it is closed and reopened. Until then it is unknown what a
 failed write left on disk, and a retried fsync may succeed even though the kernel has dropped the data.

@@ -1,16 +1,16 @@
 """Moves a store from the top of the data directory into `member` (`converted_dir.py`).
 
-A store is at the top if it was created without `convert_etcd_data`, or by release 0.4.0, whose other files are:
+A store is at the top if it was created without `convert_etcd_data`, or stored by 0.4.0, whose other files are:
 
     member          a text file, the old fence; `member.tmp` between two renames
     member.etcd/    etcd's directory `member`, which may be a link to another file system
     fenced          records that the store is outdated unless it is behind a fence
     converting/     an interrupted conversion, which has its own `fenced` if it has fenced etcd
-    converted/      files of the current store, which 0.4.0 moves to the top when it starts
+    converted/      files of the current store, during a move
 
 The migration fences the future `member`, collects the store in `converted/`, moves that directory as a whole, and then
-gives the future `member` its name. After a crash at any point, the next start continues, and 0.4.0 either serves the
-complete store or exits. All functions raise OSError.
+gives the future `member` its name. After a crash at any point, the next start continues.
+All functions raise OSError.
 """
 
 from __future__ import annotations

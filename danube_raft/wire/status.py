@@ -12,7 +12,7 @@ A key that is declared as `Annotated[type, GAUGE | COUNTER | HISTOGRAM, descript
 description is its help text in /metrics and its text in the reference. A docstring adds what concerns only the report.
 
 Most reports are declared with `total=False`, because any of their keys can be absent: a process that is starting
-reports little or nothing, a non-admin user receives a subset, and older nodes lack the newer keys.
+reports little or nothing, and a non-admin user receives a subset.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class MemberStatus(TypedDict):
     lag_entries: int | None
     """Number of log entries by which `match_index` lags the reporting node's log, or None if that is unknown."""
     etcd_url: NotRequired[str]
-    """The URL of the member's etcd port; empty if it has none. Only in `members`, and not from 0.1.0 nodes."""
+    """The URL of the member's etcd port; empty if it has none. Only in `members`."""
 
 
 class EtcdMemberStatus(TypedDict):
@@ -180,7 +180,6 @@ class ConsensusStatus(_SharedStatus, total=False):
         "Number of further voters that the cluster can lose, or -1 if this node sees no healthy quorum. "
         "Absent while it is unknown.",
     ]
-    """That is the case while a voter runs 0.6.0 or earlier."""
     healthy_voter_ids: Sequence[int]
     """The voters that `spare_voters` counts: they persist entries, have caught up, and all reach each other."""
     stoppable_node_ids: Sequence[int]
@@ -252,11 +251,9 @@ class KvStatus(_SharedStatus, total=False):
     compaction_revision: Annotated[int, GAUGE, "Revision up to which the history has been compacted."]
     state_bytes: Annotated[int, GAUGE, "Size of the store as counted against its quota, in bytes."]
     history_bytes: int
-    """The part of `state_bytes` that is past versions, which a compaction frees. Absent from nodes up to 0.7.0."""
+    """The part of `state_bytes` that is past versions, which a compaction frees."""
     state_memory_bytes: Annotated[int, GAUGE, "Size of the store in memory, as the sizing rule counts it, in bytes."]
-    """Up to 0.4.0, `state_bytes` is this size."""
     quota_bytes: Annotated[int, GAUGE, "Quota of the store, in bytes."]
-    """Absent from nodes up to 0.3.0, whose quota is 2 GiB."""
     configured_quota_bytes: int
     """This node's setting `quota_bytes`; 0 if it is not specified."""
     feature_level: Annotated[int, GAUGE, "Current feature level of the cluster."]
@@ -428,7 +425,7 @@ class NodeStatus(CoreStatus, total=False):
     boot_epoch: int
     """A counter that increases each time the node or its core processes start."""
     version: str
-    """The node's version of danube-raft. Absent from 0.1.0 nodes."""
+    """The node's version of danube-raft."""
     python: str
     """The node's Python version, with a note if the interpreter was built without optimisation."""
 

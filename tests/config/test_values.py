@@ -129,7 +129,7 @@ def test_tilde_expands_to_home_directory(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("name", ["~/data", "data ", '"data"', "$HOME/data"])
 def test_data_dir_is_not_expanded_if_literal_path_exists(tmp_path, monkeypatch, name):
-    """Release 0.1.0 created such directories. A node that expanded the path would start without its data."""
+    """Release 0.1.0 stored data in such directories. A node that expanded the path would start without its data."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / name).mkdir(parents=True)
     assert load(flags={"data_dir": name}).data_dir == name

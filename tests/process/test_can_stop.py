@@ -7,7 +7,6 @@ import pytest
 
 from danube_raft.errors import LeaseNotFound, NoSpace
 from danube_raft_cli.commands.stop_check import find_objection
-from tests.support.compatibility.release import load_release
 from tests.support.faults.hung_disk import open_disks, start_on_disk
 from tests.support.nodes.node_reports import get
 from tests.support.nodes.ports import free_ports
@@ -46,26 +45,23 @@ def test_only_the_follower_with_a_frozen_disk_can_stop(tmp_path):
         assert run_status("--can-stop", str(others[0].node_id)).returncode == 1
         assert run_status("--can-stop", "127.0.0.1:1", "--wait", "50s").returncode == 2
 
-        status_of_older_release = cluster.await_status(cluster.await_leader())
-        outdated_status = status_of_older_release | {"stoppable_node_ids": [node.node_id for node in cluster.nodes]}
-        del status_of_older_release["spare_voters"]
+        # Only the test write detects a fault that the nodes have not reported yet.
+        outdated_status = cluster.await_status(cluster.await_leader())
+        outdated_status["stoppable_node_ids"] = [node.node_id for node in cluster.nodes]
         with others[0].store() as store:
-            cluster.until(lambda: not find_objection(store, [status_of_older_release], sick.raft_endpoint), "a yes")
-            assert find_objection(store, [status_of_older_release], "any")
+            cluster.until(lambda: not find_objection(store, [outdated_status], sick.raft_endpoint), "a yes")
             assert find_objection(store, [outdated_status], "any")
 
 
-@pytest.mark.parametrize("version", [pytest.param("0.5.0", marks=pytest.mark.nightly), "0.6.0", None])
-def test_node_of_a_full_cluster_can_stop(tmp_path, version):
+def test_node_of_a_full_cluster_can_stop(tmp_path):
     def fill():
         for number in range(100):
             store.put(f"/{number}", "x" * 100_000)
 
-    variables = load_release(version).variables if version else {}
     with ExitStack() as stack:
         cluster = stack.push(RealCluster(tmp_path))
         for node in cluster.nodes:
-            node.environment.update(variables, DANUBE_RAFT_QUOTA_BYTES=str(1 << 20))
+            node.environment.update(DANUBE_RAFT_QUOTA_BYTES=str(1 << 20))
             node.spawn()
         for node in cluster.nodes:
             node.await_ready()
@@ -73,9 +69,7 @@ def test_node_of_a_full_cluster_can_stop(tmp_path, version):
         with leader.store() as store, pytest.raises(NoSpace):
             fill()
         with leader.store() as store:
-            status = cluster.await_status(leader)
-            status.pop("spare_voters", None)  # Only the test write decides.
-            cluster.until(lambda: not find_objection(store, [status], "any"), "a yes")
+            cluster.until(lambda: not find_objection(store, [cluster.await_status(leader)], "any"), "a yes")
             old_index = max(member["match_index"] or 0 for member in store.members())
             for _ in range(20):
                 with pytest.raises(LeaseNotFound):

@@ -1,4 +1,4 @@
-"""One user fills the connections or the sessions of a real node. Others still connect, and the admin removes it."""
+"""One user fills the connections of a real node. Others still connect."""
 
 import secrets
 import socket
@@ -7,16 +7,12 @@ from contextlib import ExitStack, suppress
 import pytest
 import zmq
 
-from danube_raft import MetadataStore
-from danube_raft.errors import Overloaded
-from danube_raft.kv import limits
 from danube_raft.wire.client import REPLY_STATUS, STATUS_OK, pack_request, unpack_replies
 from danube_raft.wire.credentials import public_key
 from tests.support.credentials.certificates import client_context, issue, settings
 from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.nodes.ports import free_ports
-from tests.support.nodes.real_node import WAIT_S, RealNode, embedded_node, until
-from tests.support.nodes.warm_cli import run_warm
+from tests.support.nodes.real_node import WAIT_S, RealNode, until
 
 CONNECTIONS_MAX = 96
 HTTP2_OPENING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
@@ -90,15 +86,3 @@ def test_etcd_port_admits_another_host_or_certificate(tmp_path, holder):
         assert sum(try_open(stack, port, **light_client) for _ in range(10)) == 4
         expected = {"count": CONNECTIONS_MAX + 4, "top_holder": holder, "top_count": CONNECTIONS_MAX}
         until(lambda: store.diagnostics().get("etcd_connection_table") == expected, "the report")
-
-
-def test_admin_removes_a_user_while_the_session_table_has_no_room(tmp_path, monkeypatch):
-    monkeypatch.setattr(limits, "MAX_SESSIONS", 1)
-    with embedded_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as first_client:
-        first_client.set_user("a", read=["/a"])
-        with MetadataStore(node.endpoint, timeout_ms=500) as store, pytest.raises(Overloaded):
-            store.remove_user("a")
-
-        command = RealNode(tmp_path).command("user", "remove", "a", "--endpoints", node.endpoint, "--timeout", "2s")
-        assert "removed user a" in run_warm(command, check=True, timeout=60).stdout
-        assert first_client.remove_user("a") == 0

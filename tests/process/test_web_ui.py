@@ -135,14 +135,14 @@ def check_as_viewer(page):
     expect(page.locator("#record")).to_contain_text("You have no write permission for this key.")
     expect(page.get_by_role("button", name="Save")).to_have_count(0)
     assert fits_viewport(page)
-    page.goto(f"{page.url.partition('#')[0]}#keys//{b'/secret'.hex()}")
+    page.goto(f"{page.url.partition('#')[0]}#keys?key=/secret")
     expect(page.locator("#record .problem")).to_contain_text("/secret")
     expect(page.locator("#folder")).not_to_contain_text("/secret")
     assert "hidden value" not in page.content()
     expect(page.locator("#me")).to_have_text("user viewer")
 
     # The path /topics covers this key, but not every key that starts with it.
-    page.goto(f"{page.url.partition('#')[0]}#keys//{b'/topics'.hex()}")
+    page.goto(f"{page.url.partition('#')[0]}#keys?key=/topics")
     expect(editor(page)).to_have_value("2")
     page.get_by_role("button", name="History").click()
     expect(page.locator(".versions .data")).to_have_text(["2", "1"])

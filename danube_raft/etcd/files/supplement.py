@@ -43,7 +43,7 @@ class LeaseDetails(NamedTuple):
     key_hash: bytes
     """The SHA-256 of the key of a private lease; empty: the lease is not private.
 
-    Release 0.3.0 wrote the key itself.
+    A supplement stored by release 0.3.0 has the key itself.
     """
 
     def is_private_to(self, key: bytes) -> bool:

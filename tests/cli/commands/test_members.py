@@ -7,7 +7,7 @@ import pytest
 from danube_raft import MetadataStore, errors
 from danube_raft.client.core import operation
 from danube_raft.wire.client import ARGS
-from tests.support.client.fake_node import MEMBER, FakeNode
+from tests.support.client.fake_node import MEMBER
 from tests.support.nodes.real_cluster import RealCluster
 
 
@@ -27,24 +27,16 @@ def test_first_column_of_members_table_is_raft_address(run_fake):
 
 
 def test_members_lists_the_version_of_each_node_or_unknown(run_fake, node, monkeypatch):
-    """The version is unknown for a node of release 0.1.0 and for a node that is down."""
-    status = {"node_id": 3, "role": "leader", "version": "7.8.9"}
-    with FakeNode() as old_node:
-        addresses = (node.endpoint, old_node.endpoint, "127.0.0.1:1")
-        rows = [
-            {**MEMBER, "node_id": node_id, "client_addr": each, "reachable": each != "127.0.0.1:1"}
-            for node_id, each in enumerate(addresses, 3)
-        ]
-        monkeypatch.setattr(node, "_members", lambda: (rows, True))
-        monkeypatch.setattr(node, "_status", lambda: (status,))
-        monkeypatch.setattr(old_node, "_status", lambda: ({"node_id": 4, "role": "follower"},))
-        assert [row["version"] for row in run_fake("members", "-o", "json").json] == ["7.8.9", None, None]
-        header, *member_lines = run_fake("members").out.splitlines()
-        assert header.split()[-1] == "VERSION"
-        assert [row.split()[-1] for row in member_lines] == ["7.8.9", "unknown", "unknown"]
-        table = run_fake("node", "status", "--endpoints", f"{node.endpoint},{old_node.endpoint}").out.splitlines()
-    assert table[0].split()[-1] == "VERSION"
-    assert sorted(row.split()[-1] for row in table[1:]) == ["7.8.9", "unknown"]
+    """The version is unknown for a node that is down."""
+    rows = [
+        {**MEMBER, "node_id": node_id, "client_addr": each, "reachable": each == node.endpoint}
+        for node_id, each in enumerate((node.endpoint, "127.0.0.1:1"), 3)
+    ]
+    monkeypatch.setattr(node, "_members", lambda: (rows, True))
+    monkeypatch.setattr(node, "_status", lambda: ({"node_id": 3, "role": "leader", "version": "7.8.9"},))
+    assert [row["version"] for row in run_fake("members", "-o", "json").json] == ["7.8.9", None]
+    assert [row.split()[-1] for row in run_fake("members").out.splitlines()] == ["VERSION", "7.8.9", "unknown"]
+    assert [row.split()[-1] for row in run_fake("node", "status").out.splitlines()] == ["VERSION", "7.8.9"]
 
 
 def test_member_list_from_non_leader_prints_warning(run_fake, node, monkeypatch):

@@ -1,6 +1,5 @@
-"""`doctor` decides by the codes that nodes send, and derives the same codes from the texts of older nodes."""
+"""`doctor` decides by the codes that nodes send, whatever their texts say."""
 
-import json
 import signal
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -9,7 +8,7 @@ import pytest
 
 from danube_raft.client.core.call import decode_error
 from danube_raft.config import Config
-from danube_raft.errors import DiskFailed, NoLeader, OutOfMemory, PortInUse
+from danube_raft.errors import DiskFailed, NoLeader, OutOfMemory, PortInUse, ProtocolVersion
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.handler import CLIENTS, ETCD, KV, FromClient
 from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY
@@ -24,12 +23,10 @@ from danube_raft_cli.diagnostics.availability import check_nodes
 from danube_raft_cli.diagnostics.backups import check_backups
 from danube_raft_cli.diagnostics.election_log import merge_election_events
 from danube_raft_cli.diagnostics.finding import NOTE, WARNING
-from danube_raft_cli.diagnostics.legacy_texts import add_missing_codes
 from danube_raft_cli.diagnostics.recent_events import check_elections, check_restarts
 from danube_raft_cli.diagnostics.survey import Survey, Surveyor
 from tests.support.stepped.stepped_consensus import SteppedConsensus
 
-CODE_FIELDS = ("election_codes", "restart_code", "etcd_unready_remedy", "backup_retention_failed")
 TEXT_FIELDS = ("restart_reason", "etcd_unready", "backup_error")
 WORDINGS = (
     "something happened",
@@ -41,17 +38,13 @@ MEMORY_ERROR = OutOfMemoryDetector(SimpleNamespace(count_oom_kills=int, read_lim
 )
 
 
-def survey_of(report, error=None):
+def survey_of(report, error=None, version="0.11.0"):
     """Survey a node that returns these diagnostics, or rejects requests with `error`."""
-    status = {"node_id": 1, "leader_id": 1, "term": 1, "counters": {}, "version": "any"}
+    status = {"node_id": 1, "leader_id": 1, "term": 1, "counters": {}, "version": version}
     store = SimpleNamespace(
         status=Mock(return_value=status, side_effect=error), diagnostics=lambda _: report | {"wall_ms": 0}, members=list
     )
     return Surveyor(store, "127.0.0.1:1").collect()
-
-
-def without_codes(report):
-    return {name: value for name, value in report.items() if name not in CODE_FIELDS}
 
 
 def reword(report, text):
@@ -128,13 +121,10 @@ def test_reworded_messages_give_the_same_diagnosis(case):
         assert (reworded.level, reworded.advice) == (finding.level, finding.advice)
 
 
-@pytest.mark.parametrize("case", CASES)
-def test_parser_derives_the_codes_that_nodes_send(case):
-    build_report, check, _ = CASES[case]
-    report = build_report()
-    parsed = add_missing_codes(without_codes(report))
-    assert json.dumps(parsed, sort_keys=True) == json.dumps(report, sort_keys=True)
-    assert check(survey_of(without_codes(report))) == check(survey_of(report))
+@pytest.mark.parametrize("version", ["0.6.0", "0.10.0", "0.10.0.dev1+g1"])
+def test_node_that_is_too_old_gives_one_error(version):
+    with pytest.raises(ProtocolVersion, match=r"cannot check 127.0.0.1:1, because it runs a release before 0\.11\.0"):
+        survey_of({}, version=version)
 
 
 def test_successful_retention_clears_its_code():
@@ -147,12 +137,11 @@ def test_winner_describes_its_election_in_any_wording():
     assert [line.text for line in merge_election_events(Survey(voter.nodes + winner.nodes))] == ["I won"]
 
 
-def test_outage_is_recognized_by_its_code_or_its_released_text():
+def test_outage_is_recognized_by_its_code():
     responder = _OutageResponder(Boot(Config(), Identity(1, 1, 1)), NoLeader(WORDINGS[0], "out_of_memory"), 0, Mock())
     request = codec.pack((client.VERSION, "status", 1))
     responder.receive(CLIENTS, Mock(FromClient, body=request), 0)
     ((_, (_, reply)),) = responder.outbox
-    errors = decode_error(codec.unpack(reply)), NoLeader(MEMORY_ERROR.message), NoLeader(WORDINGS[0])
+    errors = decode_error(codec.unpack(reply)), NoLeader(MEMORY_ERROR.message)
     findings = [finding for error in errors for finding in check_nodes(survey_of({}, error))]
-    assert [finding.advice for finding in findings] == [OUT_OF_MEMORY_REMEDY, OUT_OF_MEMORY_REMEDY, ""]
-    assert findings[1].text.endswith("an allocation failed")
+    assert [finding.advice for finding in findings] == [OUT_OF_MEMORY_REMEDY, ""]

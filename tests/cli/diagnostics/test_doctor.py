@@ -12,7 +12,6 @@ from danube_raft import MetadataStore
 from danube_raft.errors import NoConnection
 from danube_raft_cli.diagnostics import availability, checks, top
 from danube_raft_cli.diagnostics.availability import explain_missing_quorum
-from danube_raft_cli.diagnostics.legacy_texts import add_missing_codes
 from danube_raft_cli.diagnostics.survey import (
     CONNECTION_REFUSED,
     DNS_LOOKUP_FAILED,
@@ -51,10 +50,14 @@ def healthy_survey(surveyed_node):
             "memory_left_bytes": 1 << 34,
         }
         node.diagnostics |= {"descriptors": 30, "descriptors_max": 1_024}
-        # Without these fields, as from 0.6.0, `doctor` counts the healthy voters itself.
+        # Without these fields, as for a user who is no admin, `doctor` counts the healthy voters itself.
         del node.status["spare_voters"], node.status["healthy_voter_ids"]
         node.clock_offset_ms = node.round_trip_ms = 1
     return Survey(nodes)
+
+
+def election_report(*rows, code="other"):
+    return {"elections": rows, "election_codes": [(code, text.startswith("this node")) for *_, text in rows]}
 
 
 def problems_and_warnings(survey):
@@ -121,8 +124,6 @@ def test_restart_is_advised_only_for_missing_memory_that_it_returns(
 
 def test_data_on_a_container_layer_is_a_warning(healthy_survey):
     healthy_survey.nodes[1].status["on_container_layer"] = True
-    # An earlier release does not report it.
-    del healthy_survey.nodes[2].status["on_container_layer"]
     (finding,) = problems_and_warnings(healthy_survey)
     assert (finding.check, finding.level) == ("volumes", checks.WARNING)
     assert re.search("host2.*writable layer", finding.text)
@@ -238,7 +239,6 @@ def test_healthy_cluster_has_no_problems_or_warnings(healthy_survey):
             "problem",
             "expired on 1970-01-01",
         ),
-        ("diagnostics", {"snapshots_failed_at_ms": 10**9, "wall_ms": 10**6}, "jobs", "warning", "clock was set back"),
         ("diagnostics", {"etcd_reload_error": "mismatch"}, "certificates", "warning", "mismatch"),
         (
             "diagnostics",
@@ -325,20 +325,19 @@ def test_doctor_warns_of_learner_not_promoted_within_an_hour(healthy_survey, age
 
 
 def test_doctor_uses_election_cause_reported_by_previous_leader(healthy_survey):
-    healthy_survey.nodes[0].diagnostics |= add_missing_codes(
-        {"elections": [(4_000, 3, "elected", "this node was elected: host2:7650 (node 2) was silent")]}
+    healthy_survey.nodes[0].diagnostics |= election_report(
+        (4_000, 3, "elected", "this node was elected: host2:7650 (node 2) was silent")
     )
     assert "host1:7750 was elected: host2:7750 was silent" in problems_and_warnings(healthy_survey)[0].text
-    healthy_survey.nodes[1].diagnostics |= add_missing_codes(
-        {"elections": [(5_000, 2, "lost", "this node lost the leadership: a sync took 1.4 s")]}
+    healthy_survey.nodes[1].diagnostics |= election_report(
+        (5_000, 2, "lost", "this node lost the leadership: a sync took 1.4 s")
     )
     assert "host2:7750 lost the leadership: a sync took 1.4 s" in problems_and_warnings(healthy_survey)[0].text
 
 
-def test_doctor_skips_checks_for_release_0_1_nodes_without_warning(healthy_survey):
+def test_doctor_skips_checks_without_diagnostics_and_gives_no_warning(healthy_survey):
     for node in healthy_survey.nodes:
         node.diagnostics = {}
-        del node.status["version"], node.status["feature_level"]
     assert not problems_and_warnings(healthy_survey)
     assert "rights" in [finding.check for finding in checks.run_checks(healthy_survey)]
 
@@ -381,23 +380,19 @@ def test_top_ranks_busiest_prefix_and_escapes_keys(run_live, live_node, monkeypa
 
 
 def test_crash_after_leadership_transfer_is_reported_as_election_cause(healthy_survey):
-    healthy_survey.nodes[0].diagnostics |= add_missing_codes(
-        {"elections": [(9_000, 2, "lost", "this node lost the leadership: it handed over")]}
+    healthy_survey.nodes[0].diagnostics |= election_report(
+        (9_000, 2, "lost", "this node lost the leadership: it handed over"), code="planned_transfer"
     )
-    healthy_survey.nodes[2].diagnostics |= add_missing_codes(
-        {
-            "elections": [
-                (8_900, 3, "elected", "host2:7650 (node 2) was elected"),
-                (1_000, 4, "elected", "this node was elected: the connection was closed"),
-            ]
-        }
+    healthy_survey.nodes[2].diagnostics |= election_report(
+        (8_900, 3, "elected", "host2:7650 (node 2) was elected"),
+        (1_000, 4, "elected", "this node was elected: the connection was closed"),
     )
     assert "the connection was closed (2 elections" in problems_and_warnings(healthy_survey)[0].text
 
 
 def test_transfer_by_slow_leader_is_a_warning_with_node_and_cause(healthy_survey):
     text = "lost leadership in term 2: it handed over leadership because it was slow: its disk has stalled"
-    healthy_survey.nodes[0].diagnostics |= add_missing_codes({"elections": [(1_000, 2, "lost", f"this node {text}")]})
+    healthy_survey.nodes[0].diagnostics |= election_report((1_000, 2, "lost", f"this node {text}"))
     (finding,) = problems_and_warnings(healthy_survey)
     assert finding.text.endswith(f"{healthy_survey.nodes[0].name} {text}")
 
@@ -504,14 +499,12 @@ def test_doctor_never_advises_discarding_data_if_cause_is_uncertain(healthy_surv
     healthy_survey.nodes[1].status |= {
         "leader_id": 0,
         "missing": "host3:7650 (node 3)",
-        "lost": "The data of host3:7650 is lost: another, empty node answers there. If a majority has lost its data, "
-        "run `node recover`",
-        "other_cluster": "the seed node host9:7650 belongs to another cluster (9). Decide which one is right, move "
-        "the data directories",
+        "lost": "The data of host3:7650 is lost: another, empty node answers there",
+        "other_cluster": "the seed node host9:7650 belongs to another cluster (9)",
     }
     healthy_survey.nodes[2].member["kind"] = "learner"
     for node in healthy_survey.nodes:
-        node.status["feature_level"] = 1
+        node.status["feature_level"] = 9
     advice = " ".join(finding.step for finding in checks.run_checks(healthy_survey))
     assert all(
         expected_text in advice for expected_text in ("is mounted", "seed_nodes", "promote", "hold-feature-level")
@@ -619,7 +612,7 @@ def test_outage_caused_by_disks_does_not_blame_the_network(healthy_survey, part,
 
 def test_restart_after_space_was_freed_is_no_warning(healthy_survey):
     diagnostics = healthy_survey.nodes[1].diagnostics
-    diagnostics |= add_missing_codes({"restart_reason": "disk space is available again"})
+    diagnostics |= {"restart_code": "space_available"}
     diagnostics |= {"restarts": 2, "restart_at_ms": diagnostics["wall_ms"]}
     assert [finding.level for finding in checks.check_restarts(healthy_survey)] == ["note"]
 
@@ -650,15 +643,6 @@ def test_tolerated_failures_follow_the_leaders_count(healthy_survey, spare_voter
     healthy_survey.nodes[0].status |= {"spare_voters": spare_voters, "healthy_voter_ids": healthy_ids}
     (finding,) = availability.check_quorum(healthy_survey)
     assert expected_text in f"{finding.text} -> {finding.advice}"
-
-
-@pytest.mark.parametrize("backup_error", ["", "Connection refused"])
-def test_backup_from_before_the_clock_was_set_back_is_not_reported_as_new(healthy_survey, backup_error):
-    diagnostics = healthy_survey.nodes[0].diagnostics
-    diagnostics |= {"backup_ms": 1_000, "backup_at_ms": 9_000_000, "backup_bytes": 9, "wall_ms": 6_000}
-    diagnostics["backup_error"] = backup_error
-    (finding,) = checks.check_backups(healthy_survey)
-    assert "before its clock was set back" in finding.text
 
 
 def test_exhausted_watches_are_a_problem_that_names_the_user(healthy_survey):

@@ -42,7 +42,7 @@ class Cluster:
             self.routes[row["client_addr"]] = row["node_id"]
             self.statuses[row["node_id"]] |= {
                 "node_id": 10 + row["node_id"], "leader_id": 0, "members": [], "applied_index": 0, "commit_index": 0,
-                "feature_level": 1, "quota_bytes": 2 << 30, "digest_index": 0,
+                "feature_level": 9, "quota_bytes": 2 << 30, "digest_index": 0,
             }  # fmt: skip
 
     def status(self, endpoint):

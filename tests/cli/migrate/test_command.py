@@ -87,20 +87,6 @@ def test_import_advances_counters_and_never_lowers_them(live_node, run_live, tmp
         assert store.allocate_monotonic_id("fe-far") == high_id + 1
 
 
-@pytest.mark.process
-def test_import_below_level_6_allocates_ids_and_names_its_limit(run, tmp_path):
-    file = tmp_path / "export.json"
-    file.write_text(
-        dump_text(counter_entry(b"/counters/far", b"9" * 14), counter_entry(b"/counters/near", b"600000000"))
-    )
-    node = RealNode(tmp_path / "data")
-    node.release = load_release("0.5.0").variables
-    with node, node.store() as store:
-        result = run("--endpoints", node.endpoint, "import", str(file))
-        assert (result.code, "feature level 6" in result.err) == (1, True), result.err
-        assert store.allocate_monotonic_id("near") == 600_000_001
-
-
 def test_import_rejects_oversized_or_unnamed_counters(run_live, tmp_path):
     file = tmp_path / "export.json"
     names = [counter_entry(b"/counters/fe-%d" % each, b"9" * digits) for each, digits in enumerate((16, 5_000))]

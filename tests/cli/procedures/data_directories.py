@@ -165,7 +165,7 @@ def export_log_history():
     yield Trial([export], read_files, is_intended, [export_without_data])
 
 
-# ---------------------------------------------------------------- move.md and upgrade-notes.md
+# ---------------------------------------------------------------- move.md
 
 
 def prepare_converted_dir(guide, text, prelude=""):
@@ -214,16 +214,6 @@ def swap_back_with_snapshot():
     shutil.rmtree("wal")  # etcd preallocates 64 MB
 
 
-def downgrade_layout():
-    script = prepare_converted_dir("reference/upgrade-notes.md", "touch fenced")
-
-    def is_intended():
-        has_data = has_text(DATA / "converted/log", "store") and has_text(DATA / "member.etcd/snap/db", "etcd")
-        return has_data and MEMBER.is_file() and not etcd_fence.has_fence(DATA / "member.etcd")
-
-    yield Trial([script()], read_files, is_intended, [script("DATA_DIR=typo"), script("DATA_DIR=wal")])
-
-
 def prepare_diversion():
     """Install etcd below the working directory. Returns the blocks that replace it and put it back."""
     prelude = f'{STAND_INS}dpkg-divert() {{ {require_tool("dpkg-divert")} --admindir "$PWD/dpkg" "$@"; }}'
@@ -270,7 +260,6 @@ PROCEDURES = [
     row("export a log history", export_log_history, 3),
     row("swap back by renaming", swap_back_by_renaming, 5),
     row("swap back with a snapshot", swap_back_with_snapshot, 3),
-    row("downgrade the layout", downgrade_layout, 7),
     row("replace the program", replace_program, 2, has_target=False),
     row("put the program back", put_program_back, 2, has_target=False),
 ]

@@ -24,9 +24,9 @@ from tests.support.suite.seeds import is_long_run
 GUIDES = Path(__file__).parents[3] / "docs"
 NEWEST = ETCD_VERSIONS[-1]
 CLUSTER_SIZE = 3 if is_long_run() else 2
-SHOW_REVISIONS, RENAME_BACK, SAVE_SNAPSHOT, RESTORE_SNAPSHOT, DOWNGRADE = re.findall(
+SHOW_REVISIONS, RENAME_BACK, SAVE_SNAPSHOT, RESTORE_SNAPSHOT = re.findall(
     rf"```sh not run: [\w/]+/{Path(__file__).name} does it\n(.*?)```",
-    (GUIDES / "from-etcd/move.md").read_text() + (GUIDES / "reference/upgrade-notes.md").read_text(),
+    (GUIDES / "from-etcd/move.md").read_text(),
     re.DOTALL,
 )
 
@@ -172,31 +172,18 @@ def test_member_with_wal_dir_converts_returns_and_restores(tmp_path, version):
         assert host.read_state()[2:] == data
 
 
-def test_directory_of_0_4_0_migrates_downgrades_and_returns_to_etcd(tmp_path):
+def test_directory_of_0_4_0_migrates_and_returns_to_etcd(tmp_path):
     etcd = etcd_program(NEWEST)
     with Hosts(tmp_path, 1) as hosts:
         (host,) = hosts
         unpack_converted_dir(Path(__file__).parents[2] / "data" / "0.4.0", host.data_dir)
-        etcd_files = hash_files(host.data_dir / "member.etcd")
         hosts.run(*DANUBE_RAFT)
-        state = host.read_state()
         assert f"revision {CONVERTED_REVISION}." in run_guide_commands(SHOW_REVISIONS, host)
         assert "later" in run_command(host, "get", "later", "--output", "json")
         hosts.stop()
         assert run_command(host, "node", "verify").splitlines()[-1] == "sound"
 
-        run_guide_commands(DOWNGRADE, host)
-        assert (host.data_dir / "member").is_file()
-        assert (host.data_dir / "fenced").is_file(), "0.4.0 recognizes its directory by this file"
-        assert hash_files(host.data_dir / "member.etcd") == etcd_files
-        hosts.run(*DANUBE_RAFT)
-        assert host.read_state() == state
-        hosts.stop()
-
         run_guide_commands(RENAME_BACK, host)
-        files = hosts.hash_files()
-        run_guide_commands(f"! ({DOWNGRADE})", host)
-        assert hosts.hash_files() == files
         hosts.run(etcd)
         assert {record["key"]: record["value"] for record in host.read_state()[3]} == {
             encode(key): encode(value) for key, value in ETCD_VALUES.items()
