@@ -12,6 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from danube_raft.text_encoding import decode_text
+
 
 @dataclass(frozen=True, slots=True)
 class NumberLiteral:
@@ -58,7 +60,7 @@ _decode_stored_value = json.JSONDecoder(parse_float=parse_float_literal, **_NUMB
 def parse_json(text: str | bytes) -> Any:
     """Parse a stored value. Raises ValueError if it is invalid, and RecursionError if it is nested too deeply."""
     if isinstance(text, bytes):
-        text = text.decode(json.detect_encoding(text))
+        text = decode_text(text)
     return _decode_stored_value(text)
 
 

@@ -11,14 +11,15 @@ import pytest
 ROOT = Path(__file__).parent.parent
 SOURCES = sorted([*ROOT.glob("danube_raft/**/*.py"), *ROOT.glob("cli/**/*.py")])
 
-BASE_PACKAGES = {"errors", "config", "wire", "version", "__init__"}
+BASE_PACKAGES = {"errors", "text_encoding", "config", "wire", "version", "__init__"}
 NODE_PACKAGES = {"net", "eintr", "log_rate_limiter", "process_stat", "raft", "kv", "storage", "backup", "node"}
 MAY_IMPORT = {
     "errors": set(),
     "version": set(),
     "quantity": set(),
-    "config": {"errors", "wire", "quantity", "config"},
-    "wire": {"errors", "wire"},
+    "text_encoding": set(),
+    "config": {"errors", "wire", "quantity", "text_encoding", "config"},
+    "wire": {"errors", "text_encoding", "wire"},
     "eintr": set(),
     "greenlets": set(),
     "log_rate_limiter": {"config"},

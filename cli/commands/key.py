@@ -92,8 +92,7 @@ def _is_cluster_key_file(file: Path) -> bool:
     """Whether a file has a cluster key, and not an access key. Raises ConfigInvalid if it has neither."""
     from danube_raft.wire.credentials import read_text
 
-    # Without its NUL bytes, a file in an unsupported encoding still shows its type. The parser then names the cause.
-    text = read_text(file, check_mode=False).replace("\0", "")
+    text = read_text(file, check_mode=False)
     if "danube-cluster:" not in text and "danube-user:" not in text:
         raise ConfigInvalid(
             f"{file} is not in key file format: expected a line that starts with danube-cluster: or danube-user:"

@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from danube_raft.errors import PermissionDenied
+from danube_raft.text_encoding import decode_text
 
 from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency, suggest_stale_option
 from ..exit_codes import FAILED, NOT_FOUND
@@ -172,11 +173,9 @@ def _parse_finite_float(text: str) -> Any:
 def _read_stdin_text(*, allow_nul: bool) -> str:
     """Read stdin without its final line break. Accepts the CRLF and UTF-16 that Windows editors may write."""
     data = read_stdin()
-    encoding = json.detect_encoding(data)
-    if allow_nul and encoding.endswith(("-le", "-be")):
-        encoding = "utf-8"  # without a byte order mark, the detection relies only on NUL bytes
     try:
-        text = data.decode(encoding)
+        # `--text` may store NUL characters, which at the start of UTF-8 would be taken for UTF-16.
+        text = data.decode() if allow_nul and b"\0" in data[:2] else decode_text(data)
     except UnicodeDecodeError:
         raise typer.BadParameter(
             "stdin is not UTF-8 text: convert it to UTF-8, or use --raw to store its bytes"

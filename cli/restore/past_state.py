@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from danube_raft.text_encoding import decode_text
+
 from ..exit_codes import FAILED
 from ..options import option_without_env
 from ..output import fail, warn
@@ -64,7 +66,7 @@ class Backup:
 
         with staged_input(file, identity_file) as path, ProgressBar("reading the backup", 100) as progress:
             with path.open("rb") as content:
-                if content.read(16).lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n").startswith(b"{"):
+                if decode_text(content.read(16), "replace").lstrip().startswith("{"):
                     raise typer.BadParameter(
                         f"{file} is JSON, not a backup: load the output of `export` or etcdctl with `danube-raft "
                         "import`"

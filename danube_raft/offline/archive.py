@@ -26,6 +26,7 @@ from typing import IO, Final, NamedTuple, cast
 from danube_raft.errors import Corrupt, InvalidArgument
 from danube_raft.etcd.files.bolt_reader import declared_file_bytes, is_bolt_file
 from danube_raft.storage.snapshot_file import MAGIC, read_until_footer
+from danube_raft.text_encoding import decode_text
 
 CHUNK_BYTES: Final = 1 << 20
 MAX_DUMP_BYTES: Final = 1 << 30
@@ -84,7 +85,7 @@ SNAPSHOT_CONTENT: Final = ContentType(
 )
 DUMP_CONTENT: Final = ContentType(
     "JSON",
-    lambda file_head: file_head.lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n").startswith(b"{"),
+    lambda file_head: decode_text(file_head, "replace").lstrip().startswith("{"),
     "`danube-raft import`",
 )
 

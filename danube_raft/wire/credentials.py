@@ -14,7 +14,6 @@ as 40 characters of Z85. Error messages never quote a key.
 from __future__ import annotations
 
 import base64
-import codecs
 from collections.abc import Iterable
 from hashlib import blake2b
 from pathlib import Path
@@ -25,6 +24,7 @@ import zmq
 from zmq.utils import z85
 
 from danube_raft.errors import ConfigInvalid
+from danube_raft.text_encoding import decode_text
 from danube_raft.wire.key_file_access import describe_public_file, describe_read_error
 
 VERSION = 1
@@ -86,10 +86,9 @@ def encode_key_file(keys: Iterable[ClusterKey | UserKey]) -> str:
 
 
 def decode_key_file(data: bytes) -> str:
-    """Decode a key file: UTF-8, or UTF-16 with a byte order mark, in which Windows PowerShell redirects output."""
-    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8"
+    """Decode a key file. Keys are ASCII, so the encoding of a comment does not matter."""
     # Concatenated files have a byte order mark in the middle.
-    return data.decode(encoding, "replace").replace("\ufeff", "")
+    return decode_text(data, "replace").replace("\ufeff", "")
 
 
 def parse_keys(text: str, kind: type[Key], source: str) -> tuple[Key, ...]:

@@ -189,7 +189,7 @@ def test_key_files_with_byte_order_mark_are_read_and_updated(run, key_dir, encod
 
 def test_key_show_names_the_cause_of_an_unreadable_file(run, key_dir):
     path = key_dir / "cluster.key"
-    path.write_text(path.read_text(), "utf-16-le")
+    path.write_bytes(path.read_bytes() + path.read_text().encode("utf-16-le"))
     assert "save it as UTF-8" in run("key", "show", path.name).err
     path.write_text("secret")
     assert "starts with danube-cluster: or danube-user:" in run("key", "show", path.name).err
