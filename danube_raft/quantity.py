@@ -2,9 +2,9 @@
 
     10s, 500ms, 5min, 1h     durations
     64MiB, 64Mi, 64MB        sizes: binary (powers of 1024) or decimal (powers of 1000)
-    1,000  1_000  1 000      the number 1000
+    1000, 1_000              the number 1000
     no, off, false           the number 0, which disables many features
-    "10s", “10s”             surrounding quotes are removed
+    "10s"                    surrounding quotes are removed
 
 An ambiguous value is rejected, and the error offers both readings: `1.000` is one or a thousand, `64M` is 64 MiB or
 64 MB. Each parser raises ValueError with the text that follows the name and its value in the error message.
@@ -26,16 +26,15 @@ SIZE_UNITS = {"b": 1} | {
     for suffix, base in (("b", 1_000), ("i", 1_024), ("ib", 1_024))
 }
 
-EXPECTED_DURATION = "expected a duration such as 500ms, 10s or 5m, or a whole number of milliseconds"
-EXPECTED_SIZE = "expected a size such as 64MiB, or a whole number of bytes"
-EXPECTED_COUNT = "expected a whole number"
+EXPECTED_DURATION = "expected a duration such as 500ms, 10s or 5m, or a whole number of milliseconds such as 1500"
+EXPECTED_SIZE = "expected a size such as 64MiB, or a whole number of bytes such as 1500"
+EXPECTED_COUNT = "expected a whole number such as 1500"
 
 _DIGITS = r"\d+(?:_\d+)*"
-_NUMBER_WITH_UNIT_PATTERN = re.compile(r"([+-]?[\d.][\d.,_'’\s]*(?:[eE][+-]?[\d_]+)?)\s*([a-zA-Z]*)")
+_NUMBER_WITH_UNIT_PATTERN = re.compile(r"([+-]?[\d.][\d._]*(?:[eE][+-]?[\d_]+)?)\s*([a-zA-Z]*)")
 _DECIMAL_PATTERN = re.compile(rf"[+-]?(?:{_DIGITS}(?:\.(?:{_DIGITS})?)?|\.{_DIGITS})(?:[eE][+-]?(?:0_?)*\d(?:_?\d)?)?")
-_GROUPED_DIGITS_PATTERN = re.compile(r"[+-]?[1-9][0-9]{0,2}(?:([.,'’\s])[0-9]{3})(?:\1[0-9]{3})*")
 _AMBIGUOUS_NUMBER_PATTERN = re.compile(r"[+-]?[1-9][0-9]{0,2}\.[0-9]{3}")
-_QUOTE_PAIRS = ("''", '""', "“”", "„“", "””", "‘’", "’’", "«»")
+_QUOTE_PAIRS = ("''", '""')
 _INVISIBLE_CHARACTERS = "\ufeff\u200b\u200c\u200d\u200e\u200f\u2060"
 
 
@@ -85,7 +84,7 @@ def _parse_number(text: str, units: Mapping[str, int], expectation: str, *, is_d
     match = _NUMBER_WITH_UNIT_PATTERN.fullmatch(text)
     if match is None:
         raise ValueError(expectation)
-    digits = match[1].strip()
+    digits = match[1]
     unit = match[2]
 
     if f"{unit}ib".lower() in units:
@@ -99,7 +98,5 @@ def _parse_number(text: str, units: Mapping[str, int], expectation: str, *, is_d
         thousands_separator_reading = digits.replace(".", "")
         raise ValueError(f"ambiguous number: use {decimal_point_reading}{unit} or {thousands_separator_reading}{unit}")
     if not _DECIMAL_PATTERN.fullmatch(digits):
-        if unit or not _GROUPED_DIGITS_PATTERN.fullmatch(digits):
-            raise ValueError(expectation)
-        digits = re.sub(r"[^0-9+-]", "", digits)
+        raise ValueError(expectation)
     return Decimal(digits.replace("_", "")) * units[unit.lower()]

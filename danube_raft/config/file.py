@@ -11,16 +11,14 @@ The only nested settings are those in `meta_store`, the block of a Danube broker
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Iterator
-from dataclasses import fields
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from danube_raft.config.broker_file import BLOCK_NAME, BROKER_SECTIONS, Broker, read_broker
-from danube_raft.config.settings import Config
 from danube_raft.errors import ConfigInvalid
 from danube_raft.quantity import strip_quotes
+from danube_raft.text_encoding import decode_text
 
 
 class FileSettings(NamedTuple):
@@ -32,8 +30,6 @@ class FileSettings(NamedTuple):
     """Set if the file has the block `meta_store`."""
     duplicates: tuple[tuple[str, str], ...] = ()
     """The name and the error message of each setting that is specified twice. `load` reports them."""
-    indented_settings: tuple[tuple[str, str], ...] = ()
-    """The name of each setting whose value is another, indented setting, and the explanation for `load`."""
 
 
 def read_config_file(file: Path) -> FileSettings:
@@ -41,15 +37,12 @@ def read_config_file(file: Path) -> FileSettings:
     line_numbers: dict[str, int] = {}
     block_line_numbers: dict[str, int] = {}
     duplicates: dict[str, str] = {}
-    indented_settings: list[tuple[str, str]] = []
 
-    def record_line_numbers(text: str, root_node: Any) -> None:
-        line_numbers.update(_setting_line_numbers(file, text, root_node, duplicates))
-        indented_settings.extend(_find_indented_settings(file, root_node))
+    def record_line_numbers(root_node: Any) -> None:
+        line_numbers.update(_setting_line_numbers(file, root_node, duplicates))
         for key, value in root_node.value:
             if value.id == "mapping" and key.id == "scalar" and normalize_setting_name(key.value) == BLOCK_NAME:
-                block_line_numbers.update(_setting_line_numbers(file, text, value, duplicates))
-                indented_settings.extend(_find_indented_settings(file, value))
+                block_line_numbers.update(_setting_line_numbers(file, value, duplicates))
 
     values = _normalize_names(read_yaml(file, record_line_numbers) or {})
     if BLOCK_NAME in duplicates:
@@ -57,21 +50,7 @@ def read_config_file(file: Path) -> FileSettings:
     settings = FileSettings(values, line_numbers, duplicates=tuple(duplicates.items()))
     if BLOCK_NAME in settings.values:
         settings = _merge_block(file, settings, block_line_numbers)
-    return settings._replace(indented_settings=tuple(indented_settings))
-
-
-def _find_indented_settings(file: Path, mapping_node: Any) -> Iterator[tuple[str, str]]:
-    """Find the indented settings that follow a setting without a value, because YAML reads them as that value."""
-    from danube_raft.config.yaml_syntax import describe_extra_indentation  # noqa: PLC0415 -- imports yaml
-
-    setting_names = {setting.name for setting in fields(Config)}
-    for key, value in mapping_node.value:
-        if value.id != "mapping" or value.flow_style:
-            continue
-        nested_key, _ = value.value[0]
-        if nested_key.id == "scalar" and normalize_setting_name(nested_key.value) in setting_names:
-            cause = describe_extra_indentation(nested_key.start_mark.line + 1, key.start_mark.line + 1)
-            yield normalize_setting_name(str(key.value)), f"configuration file {file}: {cause}"
+    return settings
 
 
 def _normalize_names(content: dict[Any, Any]) -> dict[str, Any]:
@@ -110,21 +89,23 @@ def _merge_block(file: Path, top_level: FileSettings, block_line_numbers: dict[s
 
 
 def read_yaml(
-    file: Path, inspect_root: Callable[[str, Any], None] = lambda _text, _root_node: None, *, like_etcd: bool = False
+    file: Path, inspect_root: Callable[[Any], None] = lambda _root_node: None, *, like_etcd: bool = False
 ) -> Any:
     """Read a YAML file whose scalars remain text, or return None if it has no content. Raises ConfigInvalid.
 
-    `inspect_root` receives the text and the root of its syntax tree, which still contains duplicate keys. With
+    `inspect_root` receives the root of the syntax tree, which still contains duplicate keys. With
     `like_etcd`, only the first document is read, and the file may be empty.
     """
     try:
-        data = file.read_bytes()
+        text = decode_text(file.read_bytes())
         # Tools that extract a section of a file print `null` if the section is missing.
-        is_empty = data.strip() in (b"", b"null")
+        is_empty = text.strip() in ("", "null")
         is_file = file.is_file()
         is_pipe = file.is_fifo()
     except OSError as error:
         raise ConfigInvalid(f"configuration file {file} cannot be read: {error.strerror or error}") from None
+    except UnicodeDecodeError:
+        raise ConfigInvalid(f"configuration file {file} is not valid YAML: save it as UTF-8 text") from None
 
     if is_empty and is_pipe:
         raise ConfigInvalid(f"configuration file {file} is an empty pipe: check the command that writes to it")
@@ -133,14 +114,10 @@ def read_yaml(
             f"configuration file {file} is empty: check what has written it. To specify no settings, write `{{}}` to it"
         )
 
-    try:
-        text = data.decode(json.detect_encoding(data))
-    except UnicodeDecodeError:
-        raise ConfigInvalid(f"configuration file {file} is not valid YAML: save it as UTF-8 text") from None
     return _parse_yaml(file, text, inspect_root, like_etcd)
 
 
-def _parse_yaml(file: Path, text: str, inspect_root: Callable[[str, Any], None], like_etcd: bool) -> Any:
+def _parse_yaml(file: Path, text: str, inspect_root: Callable[[Any], None], like_etcd: bool) -> Any:
     import yaml  # noqa: PLC0415 -- only the supervisor reads files
 
     from danube_raft.config.yaml_syntax import TextLoader, explain_error  # noqa: PLC0415 -- imports yaml
@@ -155,10 +132,10 @@ def _parse_yaml(file: Path, text: str, inspect_root: Callable[[str, Any], None],
             root_node = None
         if root_node is None or root_node.tag.endswith(":null"):
             return None
-        inspect_root(text, root_node)
+        inspect_root(root_node)
         return loader.construct_document(root_node)
     except (yaml.YAMLError, ValueError, KeyError, RecursionError) as error:
-        raise ConfigInvalid(f"configuration file {file} is not valid YAML: {explain_error(text, error)}") from None
+        raise ConfigInvalid(f"configuration file {file} is not valid YAML: {explain_error(error)}") from None
 
 
 def normalize_setting_name(raw_name: str) -> str:
@@ -166,22 +143,21 @@ def normalize_setting_name(raw_name: str) -> str:
     return strip_quotes(raw_name).lower().replace("-", "_")
 
 
-def _setting_line_numbers(file: Path, text: str, root_node: Any, duplicates: dict[str, str]) -> dict[str, int]:
+def _setting_line_numbers(file: Path, root_node: Any, duplicates: dict[str, str]) -> dict[str, int]:
     """Return the line of each setting, and add to `duplicates`. Raises ConfigInvalid if the root is not a mapping."""
-    from danube_raft.config.yaml_syntax import explain_line  # noqa: PLC0415 -- imports yaml
-
     pairs = root_node.value if root_node.id == "mapping" else [(root_node, root_node)]
     line_numbers: dict[str, int] = {}
     for key, _ in pairs:
         if key.tag.endswith(":merge"):
             continue
 
-        name = normalize_setting_name(key.value) if key.id == "scalar" else ""
         line_number = key.start_mark.line + 1
-        if root_node.id != "mapping" or not name.isidentifier():
-            cause = explain_line(text, "unexpected syntax", line_number)
-            raise ConfigInvalid(f"configuration file {file} must contain lines of the form `setting: value`: {cause}")
+        if root_node.id != "mapping" or key.id != "scalar":
+            raise ConfigInvalid(
+                f"configuration file {file} must contain lines of the form `setting: value`, unlike line {line_number}"
+            )
 
+        name = normalize_setting_name(key.value)
         if name in line_numbers:
             duplicates.setdefault(
                 name,

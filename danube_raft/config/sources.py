@@ -74,9 +74,6 @@ def load(
             source_by_setting[name] = f"line {file_settings.line_numbers[name]} of {path}"
 
         raw_values = {**(base_values or {}), **file_settings.values, **overrides}
-        for name, message in file_settings.indented_settings:
-            if name in setting_descriptions() and name not in overrides and isinstance(raw_values.get(name), dict):
-                found.add(message, name, *_guess_intended_settings(name, raw_values.pop(name)))
         specified = {**(defaults or {}), **_parse_values(raw_values, source_by_setting, found)}
         if file_settings.broker is not None:
             addresses = _derive_from_broker(file_settings.broker, specified, found)

@@ -1,7 +1,7 @@
 """Parses the value of a setting from a file, an environment variable or a flag.
 
     10s, 64MiB, 1_000        see `quantity.py`; a bare number has the unit in the name of the setting
-    "debug", “debug”         surrounding quotes are removed
+    "debug"                  surrounding quotes are removed
     ~/data                   a path in the home directory
 
 Each parser raises ValueError with the text that follows the setting and its value in the error message. Python callers
@@ -23,6 +23,8 @@ from danube_raft.quantity import strip_quotes
 
 _TEMPLATE_VARIABLE_PATTERN = re.compile(r"\$\{\w|\$\(\w|\{\{|(^|/)(\$[A-Z_][A-Z0-9_]*|%[A-Z_]+%)(?=[/:]|$)")
 """`${DIR}`, `$(POD)`, `{{ dir }}`, `$HOME/data`, `%TEMP%/data`."""
+_TYPOGRAPHIC_QUOTES_PATTERN = re.compile("[“”„‘’«].*[“”’»]")
+"""They would silently become part of a path or a name."""
 _TRUE_WORDS = frozenset(("true", "yes", "on", "t", "y", "1"))
 _FALSE_WORDS = frozenset(("false", "no", "off", "f", "n", "0"))
 PATH_SETTINGS = tuple(name for name in setting_descriptions() if name.endswith(("_dir", "_file")))
@@ -89,6 +91,8 @@ def _parse_text(value: Any) -> str:
     if not isinstance(value, str):
         raise ValueError("expected text")  # noqa: TRY004 -- `sources.py` explains every ValueError
     text = strip_quotes(value)
+    if _TYPOGRAPHIC_QUOTES_PATTERN.fullmatch(text):
+        raise ValueError('expected straight quotes ("), or none')
     if _TEMPLATE_VARIABLE_PATTERN.search(text):
         raise ValueError("contains an unexpanded placeholder: specify the actual value")
     return text

@@ -17,7 +17,7 @@ def parse_setting_ms(text):
 
 @pytest.mark.parametrize(
     ("text", "ms"),
-    [("5min", 300_000), ("5 MIN", 300_000), ("30sec", 30_000), (".5s", 500), ("“2h”", 7_200_000), ("1e3 ms", 1_000),
+    [("5min", 300_000), ("5 MIN", 300_000), ("30sec", 30_000), (".5s", 500), ("'2h'", 7_200_000), ("1e3 ms", 1_000),
      ("1_0.2_5s", 10_250), ("7d", 604_800_000), ("\uff15s", 5_000)],
 )  # fmt: skip
 def test_duration_with_unit_is_the_same_in_setting_and_option(text, ms):

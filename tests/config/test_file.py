@@ -74,7 +74,7 @@ def test_file_without_settings_yields_defaults(tmp_path, content):
     assert load(write_config(tmp_path, content)) == Config()
 
 
-@pytest.mark.parametrize("content", ["", "\n", "null\n"])
+@pytest.mark.parametrize("content", ["", "\n", "null\n", "\ufeff".encode(), "\r\n".encode("utf-16")])
 def test_empty_file_is_rejected(tmp_path, content):
     """A failed template leaves an empty file, and a node without settings starts an empty cluster without a key."""
     assert "node.yaml is empty" in load_error(tmp_path, content)
@@ -124,24 +124,22 @@ def test_explicit_setting_overrides_yaml_merge_key(tmp_path):
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        ("log_format: text\n\tlog_level: debug\n", "line 2 contains a tab in its indentation"),
-        ("log_format:\ttext\nraft_listen:\thost1: 7650\t# a\n", "line 2 contains a second colon"),
-        ('log_format: text\ndata_dir: "/a\nlog_level: "info"\n', "line 2 has no closing quote"),
-        ("log_format: text\n\ndata_dir: '/a' b\n", "line 3 cannot be parsed"),
-        ("seed_nodes:\n\t- a:1\n", "line 2 contains a tab"),
-        ("log_level:\u00a0debug\nlog_format: text\n", "line 1 contains a non-breaking space"),
-        ("log_format: text\nlog_level:\u00a0debug\n", "line 2 contains a non-breaking space"),
-        ("log_format: text\nlog_level:debug\n", "line 2 needs a colon and a space"),
-        ("log_format: text\nlog_level=debug\n", "line 2 needs a colon and a space"),
-        ("log_level=debug\nlog_format: text\n", "line 1 needs a colon and a space"),
+        ("log_format: text\n\tlog_level: debug\n", r"'\t' that cannot start any token (line 2, column 1)"),
+        ("seed_nodes:\n\t- a:1\n", r"'\t' that cannot start any token (line 2, column 1)"),
+        ("join: no\r\nraft_listen:\thost1: 7650\r\n", "mapping values are not allowed here (line 2, column 19)"),
+        ("log_format: text\n log_level: info\n", "mapping values are not allowed here (line 2, column 11)"),
+        ("backup_dir:\n log_level: info\n", "backup_dir = {'log_level': 'info'}: expected text"),
         (
-            "raft_listen: *:7650\n",
-            "line 1 has a value that starts with a YAML special character: put the value in quotes",
+            'log_format: text\ndata_dir: "/a\nlog_level: info\n',
+            "while scanning a quoted scalar (line 2, column 11), found unexpected end of stream (line 4, column 1)",
         ),
-        ("log_level: info\nclient_listen: [::]:7750\n", "line 2 has a value that starts with a YAML special character"),
-        ('data_dir: "C:\\data"\n', "line 1 contains a backslash in double quotes"),
-        ("raft_listen: host1: 7650\n", "line 1 contains a second colon: write addresses as host:port"),
-        ("data_dir: {{ data_dir }}\n", "line 1 has a value that starts with a YAML special character"),
+        ("log_format: text\nlog_level:debug\n", "simple key (line 2, column 1), could not find expected ':'"),
+        ("log_format: text\nlog_level:\u00a0debug\n", "simple key (line 2, column 1), could not find expected ':'"),
+        ("\nlog_level=debug\n", "must contain lines of the form `setting: value`, unlike line 2"),
+        ("“log_level”: debug\n", "unknown setting '“log_level”' in line 1"),
+        ("raft_listen: *:7650\n", "while scanning an alias (line 1, column 14)"),
+        ('data_dir: "C:\\data"\n', "found unknown escape character (line 1, column 15)"),
+        ("data_dir: {{ data_dir }}\n", "found unhashable key (line 1, column 12)"),
         ("a: 1\n---\nb: 2\n", "line 2"),
         ("log_level: [debug\n", "line 1"),
         ("log_level: debug\n\0\0", "unacceptable character #x0000"),
@@ -199,25 +197,3 @@ def test_text_that_pyyaml_accepts_keeps_its_values():
         assert TextLoader(text).get_single_data() == expected, text
         accepted_count += "\t" in text
     assert accepted_count > 100
-
-
-@pytest.mark.parametrize(
-    ("content", "aligned_line"),
-    [
-        ("log_format: text\n#\n#\n\n#\n log_level: info\n", 1),
-        ("log_format: text\n\n\n\ndata_dir: /a\n log_level: info\nquota_bytes: 1GiB\n", 5),
-        ("log_format: 'text'\n\n\n\n\n seed_nodes:\n   - a:1\n", 1),
-        ("#\n#\n#\n#\n#\n log_level: info\nlog_format: text\n", 7),
-        ("log_format: text\nseed_nodes:\n  - a:1\n  - b:1\n#\n log_level: info\n", 2),
-        ("log_format: text\nseed_nodes:\n- a:1\n- b:1\n#\n log_level: info\n", 2),
-        ("log_format: text\nseed_nodes:\n - a:1\n - b:1\n#\n log_level: info\n", 2),
-        ("seed_nodes: [\n  a:1,\n  b:1\n]\n#\n log_level: info\n", 1),
-        ("log_format: text\nbackup_dir:\n#\n#\n#\n log_level: info\n", 2),
-        ("meta_store:\n  data_dir: /a\n#\n#\n#\n   log_level: info\n", 2),
-        ("meta_store:\n  data_dir: /a\n#\n#\n#\n log_level: info\n", 1),
-        ("meta_store:\n#\n#\n#\n#\n   log_level: info\n  data_dir: /a\n", 7),
-    ],
-)
-def test_error_names_setting_with_extra_indentation(tmp_path, content, aligned_line):
-    cause = f"line 6 is indented more than line {aligned_line}: remove the extra space at its start"
-    assert load_error(tmp_path, content).endswith(cause)

@@ -54,7 +54,7 @@ def test_every_setting_is_documented_and_has_valid_default():
         ("5", "setting: value"),
         ("hello", "setting: value"),
         ("[1, 2]", "setting: value"),
-        ("5: 1", "setting: value"),
+        ("[5]: 1", "setting: value"),
         ("a: [", "not valid YAML"),
         (b"\xff\xfe\x00", "not valid YAML"),
         ("heartbeat: 5", "unknown setting 'heartbeat'"),

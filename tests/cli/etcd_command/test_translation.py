@@ -396,7 +396,7 @@ def test_security_sections_of_config_file_reach_the_settings(tmp_path, pki):
     ("content", "message"),
     [
         ("ETCD_NAME=a\n", "`key: value`"),
-        ("name: a\n\tdata-dir: b\n", "line 2 contains a tab"),
+        ("name: a\n\tdata-dir: b\n", r"\\t. that cannot start any token .line 2"),
         ("heartbeat-interval: fast\n", "'fast' for heartbeat-interval in etcd.yml"),
         ("listen-client-urls: [http://127.0.0.1:2]\n", "commas between several URLs"),
         ("peer-transport-security: true\n", "must be a section"),
@@ -415,12 +415,12 @@ def test_bad_config_file_error_names_the_cause(tmp_path, content, message):
 @pytest.mark.parametrize(
     ("line", "cause"),
     [
-        ("discovery-password:hunter2", "line 2 needs a colon and a space"),
-        ("discovery-password hunter2", "line 2 cannot be parsed: could not find expected ':'"),
-        ("discovery-password: 'hunter2", "line 2 cannot be parsed: found unexpected end of stream"),
-        ("discovery-password: *hunter2", "line 2 has a value that starts with a YAML special character"),
-        ("cors:\n- *hunter2", "line 3 cannot be parsed: found undefined alias"),
-        ("cors:\n- !hunter2", "line 3 cannot be parsed: could not determine a constructor"),
+        ("discovery-password:hunter2", "line 2.*could not find expected ':'"),
+        ("discovery-password hunter2", "line 2.*could not find expected ':'"),
+        ("discovery-password: 'hunter2", "line 2.*found unexpected end of stream"),
+        ("discovery-password: *hunter2", "found undefined alias .line 2"),
+        ("a: &hunter2 1\nb: &hunter2 2", "found duplicate anchor .line 2"),
+        ("cors:\n- !hunter2", "could not determine a constructor.*line 3"),
         ("discovery-password: !!int hunter2", "does not match its tag"),
         ("discovery-password: !!bool hunter2", "does not match its tag"),
     ],
