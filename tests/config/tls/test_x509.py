@@ -78,6 +78,14 @@ def test_expiry_is_read_from_a_trusted_certificate_block(tmp_path):
     assert x509.earliest_expiry(pem.encode()) == 1_609_459_200
 
 
+@pytest.mark.needs_tools
+def test_ca_with_serial_number_0_is_read_without_a_warning(tmp_path, recwarn):
+    ca = issue_certificate(tmp_path, "ca", serial=7, validity=EXPIRED, **CA)
+    make_odd(ca, "serial number 0")
+    assert x509.earliest_expiry(ca.file.read_bytes()) == 1_609_459_200
+    assert not recwarn
+
+
 @pytest.mark.process
 def test_node_and_command_without_certificates_do_not_import_cryptography(tmp_path):
     node = RealNode(tmp_path / "data", etcd_listen=f"127.0.0.1:{free_ports(1)[0]}")
