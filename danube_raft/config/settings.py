@@ -356,8 +356,7 @@ class Config:
     peer_frame_max_bytes: int = setting(RAFT, 4 * MIB, low=DEFAULT_MAX_REQUEST_BYTES + FRAME_OVERHEAD_BYTES,
         high=256 * MIB,
         doc="Maximum size of a frame received on the Raft port. Must exceed `append_max_bytes`, `batch_max_bytes` and "
-            "`snapshot_chunk_bytes` by at least 64 KiB. Larger writes travel in chunks. During an upgrade from 0.5.0 "
-            "or older, it is raised to fit the largest write, which is 48 MiB.")
+            "`snapshot_chunk_bytes` by at least 64 KiB. Larger writes travel in chunks.")
     client_queue_max_messages: int = setting(REQUESTS, 64, low=10, high=1_000_000,
         doc="Maximum number of outgoing messages queued for one client connection.")
     batch_max_bytes: int = setting(RAFT, MIB, low=1_024, high=64 * MIB,

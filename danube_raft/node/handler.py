@@ -205,18 +205,6 @@ class SetPeers(NamedTuple):
     addresses: tuple[tuple[int, str], ...]
 
 
-class SetUnchunkedPeers(NamedTuple):
-    """Instructs the links edge to send every message to exactly these nodes as one frame."""
-
-    node_ids: frozenset[int]
-
-
-class SetFrameLimit(NamedTuple):
-    """Instructs the Raft port to accept frames of up to this size. This closes its connections."""
-
-    limit_bytes: int
-
-
 class ToPeer(NamedTuple):
     """One message for the node `header.receiver`, sent over its link."""
 

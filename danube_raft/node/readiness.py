@@ -38,8 +38,18 @@ SPACE_AVAILABLE = "space_available"
 """The code of the restart with which a node leaves read-only mode."""
 
 
+def too_old_reason(node_names: str) -> Reason:
+    """Return the reason why this node does not work with these nodes."""
+    return Reason(
+        f"the release of {node_names} is older than 0.11.0, and cannot share a cluster with this node",
+        "upgrade every node to 0.11.0 first, or stop all nodes and then upgrade them",
+    )
+
+
 def missing_member_reasons(status: CoreStatus) -> list[Reason]:
     """Return the reasons that name the members a leaderless node is waiting for."""
+    if not status.get("leader_id") and status.get("too_old"):
+        return [too_old_reason(status["too_old"])]
     if status.get("leader_id") or not status.get("missing"):
         return []
     reason = Reason(

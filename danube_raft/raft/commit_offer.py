@@ -24,7 +24,7 @@ Invariant 2 (reads): a read index is at least every index that any node had comm
     no-op, by Invariant 1.
 
 A read index may thus be uncommitted. If the leader fails, the log may never reach it, so a kv-server requests a new
-read index from the next leader. Nodes of 0.3.0 would keep waiting, so offers start at feature level 4.
+read index from the next leader.
 
 `tests/model/commit_offer.pml` checks both invariants exhaustively, within small bounds.
 """
@@ -41,7 +41,7 @@ def offerable_index(state: RaftState, peer_id: int, sent_index: int, local_index
     Returns 0 if nothing may be offered.
     """
     membership = state.membership
-    if not state.are_commit_offers_enabled or membership.index > state.commit_index:
+    if membership.index > state.commit_index:
         return 0
     match_indexes = {node_id: progress.quorum_match_index for node_id, progress in state.as_leader.peers.items()}
     match_indexes[peer_id] = sent_index

@@ -234,10 +234,6 @@ class Core:
     def low_space(self, is_low: bool) -> None:
         self._state.low_space = is_low
 
-    def enable_commit_offers(self) -> None:
-        """Report that every member supports commit offers (`commit_offer.py`)."""
-        self._state.are_commit_offers_enabled = True
-
     def on_applied(self, index: int) -> None:
         """Report that the state machine has applied everything up to `index`."""
         self._state.delivery.advance_applied_index(index)

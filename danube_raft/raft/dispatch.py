@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import Any
 
 from danube_raft.raft import candidate, follower, leader
-from danube_raft.raft.state import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, LeadershipTransfer, RaftState
+from danube_raft.raft.state import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, RaftState
 from danube_raft.wire import peer
 
 Handler = Callable[[RaftState, peer.Header, Any], None]
@@ -99,9 +99,6 @@ def adopt_term(state: RaftState, header: peer.Header, message: peer.Message) -> 
         return
     if isinstance(message, peer.RequestVote) and not message.transfer and state.has_active_leader():
         return
-    if isinstance(message, peer.RequestVote) and message.is_takeover and state.role == LEADER:
-        # This node has the longest log, and must not use it to win back the leadership if the sender loses.
-        state.last_transfer = LeadershipTransfer(header.sender, state.now, peer.TAKEOVER)
     leader_id = header.sender if isinstance(message, _LEADER_MESSAGES) else 0
     state.become_follower(header.term, leader_id)
 
@@ -117,4 +114,4 @@ def reject_stale_term(state: RaftState, header: peer.Header, message: peer.Messa
         state.send(header.sender, rejection)
     elif isinstance(message, peer.Heartbeat):
         reply = peer.HeartbeatReply(round=message.round, match_index=0, match_term=0, counted=False)
-        state.send(header.sender, state.piggyback.fill_for_outsider(reply))
+        state.send(header.sender, reply)

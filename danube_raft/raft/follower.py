@@ -131,7 +131,7 @@ def follow_unverified(state: RaftState, header: peer.Header, message: peer.Appen
             disk_latency_ms=state.disk.latency_ms(state.now),
             receiver_nonce=header.boot_nonce,
         )
-        state.send(leader_id, state.piggyback.fill_for_outsider(reply))
+        state.send(leader_id, reply)
 
 
 def _append_entries(state: RaftState, entries: tuple[Entry, ...]) -> None:

@@ -203,8 +203,8 @@ def on_append_reply(state: RaftState, header: peer.Header, message: peer.AppendR
         return
     _record_peer_liveness(state, progress, message.counted)
     if message.success and message.match_index > state.log.last_index:
-        # The ack is for a log that this node has lost, but the boot nonce did not reveal that: the peer runs 0.6.0 or
-        # older, or this node was reverted with its memory. The peer will detect the conflict, and stop.
+        # The ack is for a log that this node has lost, but the boot nonce did not reveal that, because this node was
+        # reverted with its memory. The peer will detect the conflict, and stop.
         progress.discard_acks()
     elif message.success:
         _handle_ack(state, progress, message.match_index, message.counted)

@@ -14,7 +14,7 @@ Without such a loss, all of these conditions hold. A violation therefore proves 
 3. The last entry with the same index and term in both logs has the same hash chain.
 
 The leader's no-op contains a random number, so condition 1 fails even if the second leader wrote nothing else.
-Condition 3 detects a leader that was reverted together with its memory, and terms whose leader ran 0.3.0 or older.
+Condition 3 detects a leader that was reverted together with its memory, and stored no-ops without a number.
 
 Two histories can pass all three conditions:
 

@@ -91,7 +91,7 @@ def advance(state: RaftState, leader_state: LeaderState) -> None:
             state.clock.time_ms,
             boot_nonce=state.boot_nonce,
         )
-        state.send(removed_id, state.piggyback.fill_for_outsider(heartbeat))
+        state.send(removed_id, heartbeat)
         del leader_state.peers[removed_id]
 
     if state.node_id in membership.voters:

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from danube_raft.wire.peer import Heartbeat, HeartbeatReply
-
-HeartbeatOrReply = TypeVar("HeartbeatOrReply", Heartbeat, HeartbeatReply)
 
 
 class Piggyback:
@@ -19,10 +15,6 @@ class Piggyback:
     def exchange(self, heartbeat: Heartbeat, reply: HeartbeatReply) -> HeartbeatReply:  # noqa: ARG002
         """Read a heartbeat that the core has accepted, and complete the reply."""
         return reply
-
-    def fill_for_outsider(self, message: HeartbeatOrReply) -> HeartbeatOrReply:
-        """Complete a message to a removed member, or to a leader that is stale or unverified."""
-        return message
 
     def forget_leader(self) -> None:
         """Called when the node becomes a follower, so that what a leader has said about itself no longer applies."""

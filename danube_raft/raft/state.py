@@ -155,7 +155,6 @@ class RaftState:
         """The `attempt` of the last AppendEntries that matched this log."""
         self.offer_index = 0
         """The highest commit offer from the leader of this term (`commit_offer.py`)."""
-        self.are_commit_offers_enabled = False
 
         self.messages: list[PeerMessage] = []
         self.read_results: list[tuple[ReadId, int]] = []
@@ -326,7 +325,7 @@ class RaftState:
         )
 
     def recent_transfer(self) -> LeadershipTransfer | None:
-        """The transfer or takeover of this node's leadership, if it may be the reason for a new term now."""
+        """The transfer of this node's leadership, if it may be the reason for a new term now."""
         transfer = self.last_transfer
         if transfer is None or self.now >= transfer.deadline + self.config.election_max_ms:
             return None

@@ -19,7 +19,6 @@
 
 from __future__ import annotations
 
-from danube_raft.raft import quorum
 from danube_raft.raft.output import Rejection
 from danube_raft.raft.progress import REPLICATE, SNAPSHOT
 from danube_raft.raft.state import LeadershipTransfer, LeaderState, RaftState
@@ -62,16 +61,6 @@ def pick_target(state: RaftState, *, include_unreported: bool) -> int:
         if progress.low_space in accepted_reports and _is_eligible_transfer_target(state, leader_state, peer_id)
     }
     return max(ranks, key=ranks.__getitem__, default=0)
-
-
-def disk_latency_without_leader(state: RaftState) -> int:
-    """The latency within which the other voters persist an entry on a quorum; NEVER if too few of them respond."""
-    latencies = {
-        peer_id: progress.disk_latency_ms
-        for peer_id, progress in state.as_leader.peers.items()
-        if state.now - progress.replied_at <= state.config.election_max_ms
-    }
-    return quorum.quorum_latency(state.membership.voters, state.membership.outgoing, latencies)
 
 
 def maybe_send_timeout_now(state: RaftState, leader_state: LeaderState) -> None:

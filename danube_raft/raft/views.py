@@ -198,14 +198,9 @@ class LeadershipView(_View):
 
     @property
     def recent_transfer_cause(self) -> str:
-        """Why this node has recently started a leadership transfer, as in TimeoutNow, or `peer.TAKEOVER`."""
+        """Why this node has recently started a leadership transfer, as in TimeoutNow."""
         recent_transfer = self._state.recent_transfer()
         return "" if recent_transfer is None else recent_transfer.cause
-
-    def successor_disk_latency_ms(self, node_id: int) -> int:
-        """On a leader: the disk latency of voter `node_id`, or of a quorum without this node if that is higher."""
-        state = self._state
-        return max(state.as_leader.peers[node_id].disk_latency_ms, transfer.disk_latency_without_leader(state))
 
     @property
     def peers(self) -> Mapping[int, PeerView]:

@@ -59,7 +59,6 @@ FULL_CLUSTER_SECTION: Final = 4
 """The cluster section of a snapshot has the state of the four features above."""
 ETCD_MEMBERS: Final = 4
 """Nodes preserve `Configuration.etcd_members` and `etcd_cluster_id`."""
-COMMIT_OFFERS: Final = 4
 
 # Release 0.5.0.
 LOCK_KEY_COLLISIONS: Final = 5
@@ -68,16 +67,10 @@ ETCD_QUOTA: Final = 5
 """The quota counts no more than etcd's database needs (`kv/state.py`), and may exceed `LEVEL_4_MAX_QUOTA_BYTES`."""
 LARGE_REQUESTS: Final = 5
 """Requests and transactions above the `DEFAULT_` limits of `limits.py`, on nodes whose settings admit them."""
-MOVES_WITHOUT_RESTART: Final = 5
-"""A running member may move to its updated peer URL. Earlier releases take it for a copy of its data directory."""
 
 # Release 0.6.0.
 COUNTER_JUMPS: Final = 6
 """A recovery also advances the counters that are created later (`new_counter_value`), and `advance_counter` exists."""
-CHUNKED_MESSAGES: Final = 6
-"""No member needs a frame above `peer_frame_max_bytes` (`node/consensus/peers/chunk_support.py`)."""
-LATENCY_REPORTS: Final = 6
-"""Every member accepts the messages with which the voters measure their links (`node/consensus/pings/`)."""
 
 # Release 0.7.0.
 EXPIRED_SESSIONS: Final = 7

@@ -17,8 +17,6 @@ from danube_raft.wire import codec
 
 ALPN_PROTOCOL = "danube-raft-key/2"
 """With certificates, the messages travel in a second TLS session inside the first, with the roles exchanged."""
-SINGLE_SESSION_ALPN_PROTOCOL = "danube-raft-key/1"
-"""The protocol of release 0.4.0, which has the same messages and no second session."""
 HTTP_ALPN_PROTOCOL = "http/1.1"
 """Marks a connection that only tests whether etcd is running. The listener closes it without a warning."""
 LENGTH_BYTES = 2

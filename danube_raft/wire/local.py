@@ -160,7 +160,7 @@ class SnapshotUnusable(NamedTuple):
 
 
 UNKNOWN_ROUND_TRIP_MS = 1_000
-"""Makes the proposal window assume long round trips: none is measured yet, or a voter runs a release up to 0.10.0."""
+"""Makes the proposal window assume long round trips while none is measured."""
 
 
 class Committed(NamedTuple):
@@ -390,13 +390,6 @@ class GetOutline(NamedTuple):
     index: int  # type: ignore[assignment]  # a field, not tuple.index
 
 
-class CompareEntry(NamedTuple):
-    """Compare the leader's entry with the stored entry at the same index. The reply is EntryCompared."""
-
-    id: int
-    entry: Entry
-
-
 class ReadChunk(NamedTuple):
     """Request one chunk of this node's snapshot at (index, term).
 
@@ -510,13 +503,6 @@ class Outline(NamedTuple):
     chain: bytes
 
 
-class EntryCompared(NamedTuple):
-    """Reply to CompareEntry. `differs` is false if the entries are equal, or if the stored entry has been purged."""
-
-    id: int
-    differs: bool
-
-
 class Chunk(NamedTuple):
     """Reply to ReadChunk. Empty: the snapshot was deleted or cannot be read."""
 
@@ -603,13 +589,21 @@ class Stop(NamedTuple):
     """Shut down gracefully."""
 
 
+class Unused47(NamedTuple):
+    """Holds the position of a former message."""
+
+
+class Unused48(NamedTuple):
+    """Holds the position of a former message."""
+
+
 Message = (
     Propose | ReadIndex | Applied | SnapshotDone | RequestSnapshot | StatusRequest | Committed | ProposeRejected
     | ReadReady | Role | SnapshotInstalled | StatusReply | Write | ReadLog | Purge | InstallPoint | Recovered | Durable
     | LogChunk | Ready | ProgressReport | StatusReport | FailureReport | Stop | CheckSnapshot | SnapshotUnusable
     | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | ChunkStaged | SpaceStatus
     | FreeSpace | FileCheck | LeaderRequest | LeaderResult | TransferLeadership | TransferLeadershipReply | CommitIndex
-    | SupervisorReport | MetricsRequest | MetricsReply | GetOutline | Outline | CompareEntry | EntryCompared
+    | SupervisorReport | MetricsRequest | MetricsReply | GetOutline | Outline | Unused47 | Unused48
     | FetchReport | PackedReport | BuildReport | MemoryCapacity | KeyRecipients | DiskTest | Faults | Received
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire."""
@@ -630,7 +624,6 @@ def _build_entries(raw_entries: WireArray) -> tuple[Entry, ...]:
 
 _BUILDERS_FOR_NESTED_FIELDS: dict[type, Callable[..., Message]] = {
     Committed: lambda entries, *rest: Committed(_build_entries(entries), *rest),
-    CompareEntry: lambda request_id, entry: CompareEntry(request_id, _build_entry(entry)),
     LogChunk: lambda first, entries: LogChunk(first, _build_entries(entries)),
     Write: lambda seq, truncate_from, entries, hard_state: Write(
         seq, truncate_from, _build_entries(entries), None if hard_state is None else HardState(*hard_state)

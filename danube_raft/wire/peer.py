@@ -10,8 +10,7 @@ During a rolling upgrade, nodes of two versions exchange these messages, so the 
 
 - A new field comes last in its message and has a default.
 - A receiver ignores unknown fields, and uses the default for any field that an older sender omitted.
-- Since 0.6.0, `nil` and the sender's boot nonce follow the last field. No field is `nil`, and older receivers ignore
-  both like unknown fields.
+- `nil` and the sender's boot nonce follow the last field. No field is `nil`.
 - Entries cannot gain fields in this way, because the hash chain covers every field. The content of the log changes only
   with a new feature level (`features.py`).
 
@@ -36,8 +35,6 @@ VERSION = 1
 MAX_CHUNK_BYTES = DEFAULT_MAX_REQUEST_BYTES + (32 << 10)
 """A request of the default size fits into one frame, and an encrypted chunk into the lowest `peer_frame_max_bytes`."""
 CHUNKS_MARKER = b"chunks"
-"""With this frame, a message in chunks has more frames than 0.5.0 and earlier accept. They would otherwise decode the
-last chunk, whose content a client has chosen, as a message."""
 
 TERM_LIMIT = 1 << 53
 """Terms grow by one per election, so no real term reaches this limit.
@@ -55,7 +52,7 @@ class Header(NamedTuple):
     term: int
     boot_epoch: int
     boot_nonce: int = 0
-    """A random number that distinguishes boots with the same epoch; 0 during bootstrapping, and up to release 0.5.0."""
+    """A random number that distinguishes boots with the same epoch; 0 during bootstrapping."""
 
 
 # ---------------------------------------------------------------- Raft
@@ -80,13 +77,13 @@ class RequestVote(NamedTuple):
     """Request the receiver's vote in the header's term.
 
     `transfer`: the election replaces a running leader, so the receiver votes although it is in contact with it.
-    `is_takeover`: a sender of 0.7.0 started it because that leader is too slow, and not because of TimeoutNow.
     """
 
     last_index: int
     last_term: int
     transfer: bool
-    is_takeover: bool = False
+    unused: bool = False
+    """Holds a position that 0.11.0 still fills."""
 
 
 class VoteReply(NamedTuple):
@@ -99,9 +96,9 @@ class VoteReply(NamedTuple):
 class AppendEntries(NamedTuple):
     """Entries that follow (prev_index, prev_term), with the leader's commit index and cluster time.
 
-    `boot_nonce` is a random number that identifies the leader's boot. It is 0 if the leader does not support
-    CompareLog. `offer_index` is a commit offer, or 0: up to there, the receiver's durable copy completes a quorum.
-    `attempt` rises whenever the leader goes back to earlier entries for this receiver. It is 0 up to release 0.7.0.
+    `boot_nonce` repeats that of the header, for 0.11.0. `offer_index` is a commit offer, or 0: up to there, the
+    receiver's durable copy completes a quorum. `attempt` rises whenever the leader goes back to earlier entries for
+    this receiver.
     """
 
     prev_index: int
@@ -122,8 +119,7 @@ class AppendReply(NamedTuple):
     used for flow control but does not count toward a quorum.
 
     `receiver_nonce` is the boot nonce in the request's header, so that no other boot of the receiver counts the reply.
-    It is 0 up to release 0.6.0, and may be 0 in a reply that counts toward no quorum. A rejection echoes `attempt`,
-    except up to release 0.7.0.
+    It may be 0 in a reply that counts toward no quorum. A rejection echoes `attempt`.
     """
 
     success: bool
@@ -143,11 +139,10 @@ class Heartbeat(NamedTuple):
 
     `memory_capacity_bytes` is the size of the largest store that fits in the memory of every voter, or 0 if unknown.
     `memory_node_id` is the voter that imposes it. `is_memory_full` means that the store has reached that size.
-    `low_space` is then set too, for nodes of 0.3.0.
 
-    `low_space_node_ids` lists the running members whose disk is nearly full. `supports_chunks` means that the sender
-    sends and receives large messages in chunks. `received_index` is the last receipt of a quorum, as in the reply.
-    `purged_index` is how far the leader's log is purged. It is 0 up to release 0.9.0.
+    `low_space_node_ids` lists the running members whose disk is nearly full. `supports_chunks` is always true, as
+    0.11.0 expects. `received_index` is the last receipt of a quorum, as in the reply. `purged_index` is how far the
+    leader's log is purged.
     """
 
     round: int
@@ -159,7 +154,7 @@ class Heartbeat(NamedTuple):
     memory_node_id: int = 0
     is_memory_full: bool = False
     low_space_node_ids: tuple[int, ...] = ()
-    supports_chunks: bool = False
+    supports_chunks: bool = True
     received_index: int = 0
     purged_index: int = 0
 
@@ -184,7 +179,7 @@ class HeartbeatReply(NamedTuple):
     low_space: bool = False
     time_ms: int = 0
     memory_capacity_bytes: int = 0
-    supports_chunks: bool = False
+    supports_chunks: bool = True
     received_index: int = 0
     disk_latency_ms: int = 0
     receiver_nonce: int = 0
@@ -254,8 +249,6 @@ STALLED_DISK = "disk"
 SLOW_NETWORK = "network"
 SLOW_CPU = "cpu"
 UNREACHED_VOTER = "link"
-TAKEOVER = "takeover"
-"""Never sent in TimeoutNow: a follower of 0.7.0 has campaigned without it."""
 
 
 class TimeoutNow(NamedTuple):
@@ -295,7 +288,7 @@ UNKNOWN_TIME = -1
 class ForwardReadReply(NamedTuple):
     """Reply to a ForwardReadIndex: the read index, or -1 if the sender is not the leader.
 
-    Since 0.6.0, a leader adds its current cluster time and commit index.
+    A leader adds its current cluster time and commit index.
     """
 
     id: tuple[int, int, int]
@@ -311,6 +304,9 @@ class GetNodeInfo(NamedTuple):
     """Request the receiver's identity. The reply echoes the nonce to show that it is not stale."""
 
     nonce: int
+
+
+TOO_OLD = 0
 
 
 class NodeInfo(NamedTuple):
@@ -336,7 +332,7 @@ class NodeInfo(NamedTuple):
     """The node's public key, in Z85."""
     feature_level: int = features.BASE
     """The highest feature level that the node's version supports. It is reported only during bootstrapping, like the
-    following fields, which are as in `EtcdMember`."""
+    following fields, which are as in `EtcdMember`. `unpack` sets it to `TOO_OLD` for a release before 0.11.0."""
     name: str = ""
     peer_urls: tuple[str, ...] = ()
     client_urls: tuple[str, ...] = ()
@@ -344,11 +340,16 @@ class NodeInfo(NamedTuple):
     """Set by a node that has started on a data directory of etcd (`etcd/swap/offer.py`)."""
     latest_configuration: bytes = b""
     latest_configuration_index: int = 0
-    """The last configuration in the log (packed), committed or not, and its index; 0 up to release 0.8.0."""
+    """The last configuration in the log (packed), committed or not, and its index."""
     backup_id: int = 0
     """As in `Configuration`."""
     is_undecided: bool = False
     """Whether the node is restored and has not served yet. `leader_id` is then the node that it wants to serve."""
+
+    @property
+    def is_too_old(self) -> bool:
+        """Whether the sender's release is older than any that may share a cluster with this one."""
+        return self.feature_level == TOO_OLD
 
 
 class PrepareInit(NamedTuple):
@@ -407,7 +408,7 @@ class Join(NamedTuple):
     needs_reservation: bool = False
     """Whether the sender joins only because its address was reserved, so that removing the reservation cancels it."""
     shared_client_addr: str = ""
-    """Carries the client address instead of `client_addr` while a leader up to 0.9.0 must not replace its owner."""
+    """A node of 0.11.0 may send its client address here, and leave `client_addr` empty."""
     has_owner_responded: bool = False
     """Whether a member with the sender's client address has responded to the sender since its first Join."""
     keeps_owner: bool = False
@@ -454,26 +455,6 @@ class ReportReply(NamedTuple):
 # ---------------------------------------------------------------- latencies
 
 
-class MeasureLatency(NamedTuple):
-    """For a few seconds, a node of 0.6.0 or 0.7.0 measures its links (`node/consensus/pings/older_releases.py`)."""
-
-
-class LatencyReport(NamedTuple):
-    """What the sender has measured. As the leader, it would commit within `latency_ms`; NEVER if it cannot lead.
-
-    `lasting_ms`, `worst_ms` and `best_ms` are the response times of `peer_ids`. A leader sets `margin_ms` to the
-    latency that its followers must tolerate. A node of 0.6.0 sends only `latency_ms`, which then excludes the disks.
-    """
-
-    latency_ms: int
-    disk_latency_ms: int = 0
-    margin_ms: int = 0
-    peer_ids: tuple[int, ...] = ()
-    lasting_ms: tuple[int, ...] = ()
-    worst_ms: tuple[int, ...] = ()
-    best_ms: tuple[int, ...] = ()
-
-
 PADDING = bytes(9_000)
 """Larger than the payload of a jumbo frame."""
 
@@ -482,20 +463,13 @@ class Ping(NamedTuple):
     """Request a VoterState that echoes `state_time_ms`, which is on the sender's clock (`node/consensus/pings/`).
 
     `padding` tests whether large packets pass. After an urgent ping, the receiver sends its own pings more often.
-    `time_ms` is `UNKNOWN_TIME`, except that releases 0.6.0 and 0.7.0 request a PingReply with it.
+    `time_ms` is always `UNKNOWN_TIME`, as 0.11.0 expects.
     """
 
     time_ms: int
     padding: bytes = b""
     state_time_ms: int = 0
     is_urgent: bool = False
-
-
-class PingReply(NamedTuple):
-    """Echoes `Ping.time_ms`. It is padded if the Ping was."""
-
-    time_ms: int
-    padding: bytes = b""
 
 
 class VoterState(NamedTuple):
@@ -505,11 +479,10 @@ class VoterState(NamedTuple):
     last completed write, or -1 if it writes nothing. `voter_ids` are the voters of its configuration, and `reached_ids`
     the voters that reply to its pings. A leader lists in `counted_ids` the healthy voters, if they form a quorum.
 
-    The remaining fields exist since 0.8.0. As the leader, the sender would commit within `commit_ms`; NEVER if it
-    cannot lead. `best_ms` and `worst_ms` are the response times of `voter_ids`. `disk_wait_ms` is the age of its oldest
-    write that awaits the disk, and `write_wait_ms` of its oldest that awaits a commit. `backoff_ms` is for the next
-    leader (`node/consensus/leadership/backoff.py`). `has_short_queue` is false up to 0.10.0, whose proposal window
-    aims at a higher latency.
+    As the leader, the sender would commit within `commit_ms`; NEVER if it cannot lead. `best_ms` and `worst_ms` are the
+    response times of `voter_ids`. `disk_wait_ms` is the age of its oldest write that awaits the disk, and
+    `write_wait_ms` of its oldest that awaits a commit. `backoff_ms` is for the next leader
+    (`node/consensus/leadership/backoff.py`). `has_short_queue` is always true, as 0.11.0 expects.
     """
 
     time_ms: int
@@ -524,11 +497,23 @@ class VoterState(NamedTuple):
     disk_wait_ms: int = 0
     write_wait_ms: int = 0
     backoff_ms: int = 0
-    has_short_queue: bool = False
+    has_short_queue: bool = True
 
     @property
     def disk_ms(self) -> int:
         return max(self.disk_latency_ms, self.disk_wait_ms, 0)
+
+
+class Unused29(NamedTuple):
+    """Holds the position of a former message."""
+
+
+class Unused30(NamedTuple):
+    """Holds the position of a former message."""
+
+
+class Unused32(NamedTuple):
+    """Holds the position of a former message."""
 
 
 Message = (
@@ -536,7 +521,7 @@ Message = (
     | SnapshotChunk | SnapshotChunkReply | TimeoutNow | ForwardBatch | ForwardRejected | ForwardReadIndex
     | ForwardReadReply | GetNodeInfo | NodeInfo | PrepareInit | PrepareInitReply | AskSnapshot
     | Invite | Join | LaterBoot | AskLeader | LeaderReply | CompareLog | CompareLogReply
-    | ReportRequest | ReportReply | MeasureLatency | LatencyReport | Ping | PingReply | VoterState
+    | ReportRequest | ReportReply | Unused29 | Unused30 | Ping | Unused32 | VoterState
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire, so add new classes only at the end."""
 
@@ -548,11 +533,13 @@ BULK = 1
 PING = 2
 CONNECTIONS = (CONTROL, BULK, PING)
 """The connections from one node to another (`node/transport/peers.py`)."""
-_CONNECTION_BY_TYPE = {AppendEntries: BULK, SnapshotChunk: BULK, ForwardBatch: BULK, PingReply: PING}
+_CONNECTION_BY_TYPE = {AppendEntries: BULK, SnapshotChunk: BULK, ForwardBatch: BULK}
 
 _KIND_BY_TYPE: dict[type, int] = {cls: kind for kind, cls in enumerate(KINDS)}
 _HEADER_FIELD_COUNT = 7
 """The version, the kind, and the header without its boot nonce."""
+_MIN_NODE_INFO_FIELD_COUNT = _HEADER_FIELD_COUNT + NodeInfo._fields.index("is_undecided") + 1
+"""Releases before 0.11.0 send fewer fields. No message states a running node's version."""
 _INTEGER_LIMIT = 1 << 63
 """All integers are below this limit. MessagePack allows larger ones, which would overflow in sums and in the log."""
 
@@ -645,8 +632,9 @@ def unpack(frame: codec.Buffer) -> tuple[Header, Message]:
     if fields[-2] is None and type(fields[-1]) is int:
         boot_nonce = fields[-1]
         fields = fields[:-2]
-    if len(fields) != len(types):
-        fields = fields[: len(types)] + defaults[len(fields) :]
+    field_count = len(fields)
+    if field_count != len(types):
+        fields = fields[: len(types)] + defaults[field_count:]
 
     if tuple(map(type, fields)) != types or max(get_integer_fields(fields)) >= _INTEGER_LIMIT:
         raise Malformed(f"a field of {message_type.__name__} is missing or of the wrong type")
@@ -663,6 +651,8 @@ def unpack(frame: codec.Buffer) -> tuple[Header, Message]:
     message = new_tuple(message_type, fields[_HEADER_FIELD_COUNT:])
     if message_type in _MESSAGES_WITH_PACKED_FIELDS:
         _check_packed_fields(message)
+        if isinstance(message, NodeInfo) and field_count < _MIN_NODE_INFO_FIELD_COUNT:
+            return header, message._replace(feature_level=TOO_OLD)
     return header, message
 
 

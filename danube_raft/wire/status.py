@@ -194,6 +194,8 @@ class ConsensusStatus(_SharedStatus, total=False):
     """The cluster time in milliseconds, by which leases expire. It stops while there is no leader."""
     missing: str
     """Human-readable text that names the unresponsive members."""
+    too_old: str
+    """Human-readable text that names the nodes that run a release before 0.11.0. Absent if there is none."""
     lost: str
     """Human-readable text that names the members that have lost their data."""
     members: Sequence[MemberStatus]

@@ -111,8 +111,7 @@ def replace_node(node: ClusterNode, release: Release) -> None:
     node.release = release.variables
     node.start()
     with node.store() as store:
-        # Release 0.1.0 does not report its version.
-        assert store.status().get("version", "0.1.0") == release.version
+        assert store.status()["version"] == release.version
 
 
 def replace_nodes(cluster: RealCluster, release: Release, old: Release, prefix: str) -> ClientResults:
@@ -186,11 +185,8 @@ def await_level(cluster: RealCluster, level: int) -> None:
 
 
 def feature_levels(cluster: RealCluster) -> set[int]:
-    """The feature levels that the nodes report; 0: a node does not respond.
-
-    Release 0.1.0 reports none, and has level 1.
-    """
-    return {status.get("feature_level", 1) if status else 0 for status in map(cluster.status, cluster.nodes)}
+    """The feature levels that the nodes report; 0: a node does not respond."""
+    return {status["feature_level"] if status else 0 for status in map(cluster.status, cluster.nodes)}
 
 
 def check_downgrade_rejected(node: ClusterNode, old: Release) -> str:

@@ -7,11 +7,20 @@ from contextlib import closing
 import pytest
 
 from danube_raft.offline.saved_snapshot import load_native
-from tests.benchmarks.upgrade import check_digests, hold_level, raise_level, released_cluster, replace_node
+from tests.benchmarks.upgrade import check_digests, reach_level, released_cluster
+from tests.process.release_scripts import run_script
 from tests.support.compatibility.release import CHECKOUT, load_release
 from tests.support.nodes.real_node import until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
+
+PUT = """
+import sys
+from danube_raft import MetadataStore
+
+with MetadataStore(sys.argv[1], timeout_ms=60_000) as store:
+    print(store.put("/old", 1).revision)
+"""
 
 
 def put_through_etcd_port(node, source_host):
@@ -33,12 +42,16 @@ def test_records_start_with_the_upgrade_and_reach_the_backup(tmp_path, node_coun
         released_cluster(tmp_path, old_release, nodes=node_count, etcd=True) as cluster,
         cluster.store(consistency="linearizable", timeout_ms=60_000) as store,
     ):
-        hold_level(cluster, old_release)
+        old_revision = int(run_script(old_release, tmp_path, PUT, cluster.endpoints[0]))
         for node in cluster.nodes:
-            assert store.audit([store.put("/old", 1).revision]) == {}
-            assert store.revisions_before(2 * started_ms) == (None, None)
-            replace_node(node, CHECKOUT)
-        raise_level(cluster)
+            node.stop()
+            node.release = CHECKOUT.variables
+        for node in cluster.nodes:
+            node.spawn()
+        for node in cluster.nodes:
+            node.await_ready()
+        reach_level(cluster, CHECKOUT.feature_level)
+        assert store.audit([old_revision]) == {}
 
         lease = store.lease_grant(600_000)
         first_revision = store.put("/leased", 1, lease=lease).revision

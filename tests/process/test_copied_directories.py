@@ -6,7 +6,6 @@ from contextlib import closing
 import pytest
 
 from danube_raft.errors import DataDirCopied
-from tests.support.compatibility.release import load_release
 from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.etcd.hosts import DANUBE_RAFT, Hosts
 from tests.support.nodes.real_cluster import RealCluster
@@ -20,21 +19,19 @@ def copy_directory(original, copy):
 
 
 @pytest.mark.parametrize(
-    ("copy_count", "has_key", "old_node_count"),
+    ("copy_count", "has_key"),
     [
-        (1, True, 0),
-        *(pytest.param(*case, marks=pytest.mark.nightly) for case in [(2, False, 2), (3, False, 0), (3, True, 3)]),
+        (1, True),
+        *(pytest.param(*case, marks=pytest.mark.nightly) for case in [(2, False), (3, False), (3, True)]),
     ],
 )
-def test_copies_exit_and_stay_down_until_recovered(tmp_path, monkeypatch, copy_count, has_key, old_node_count):
+def test_copies_exit_and_stay_down_until_recovered(tmp_path, monkeypatch, copy_count, has_key):
     settings = {}
     if has_key:
         keys = ClusterKeys(tmp_path / "cluster.key")
         monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(keys.write_admin(tmp_path / "admin.key")))
         settings["cluster_key_file"] = keys.path
     cluster = RealCluster(tmp_path, **settings)
-    for node in cluster.nodes[:old_node_count]:
-        node.release = load_release("0.5.0").variables
     with closing(RealCluster(tmp_path / "copies", copy_count, **settings)) as copies:
         with cluster, cluster.store() as store:
             store.put("/key", "before")

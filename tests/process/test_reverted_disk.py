@@ -5,7 +5,6 @@ import shutil
 import pytest
 
 from danube_raft.storage.durable_mark import FILE_NAME, MarkFile
-from tests.support.compatibility.release import load_release
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import START_S, RealNode, until
 
@@ -73,14 +72,3 @@ def test_node_with_conflicting_log_exits_and_its_keys_are_restorable(tmp_path):
             assert store.get("/a", consistency="linearizable").value == "v2"
             second.run("restore", "/a", "--from", snapshot, "--yes", *endpoints, check=True)
             assert store.get("/a", consistency="linearizable").value == "v1"
-
-
-def test_upgraded_node_detects_conflict_with_0_3_0_leader(tmp_path):
-    old_release = load_release("0.3.0")
-    cluster = RealCluster(tmp_path)
-    for node in cluster.nodes:
-        node.release = old_release.variables
-    with cluster:
-        split_history(cluster, tmp_path)
-        cluster.nodes[0].release = {}
-        expect_conflict(cluster.nodes[0])

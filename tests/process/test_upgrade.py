@@ -1,50 +1,52 @@
-"""Clusters in which nodes of a release run beside nodes of this checkout."""
+"""Upgrades from earlier releases: node by node from the latest, and with all nodes stopped from every release."""
 
 import re
+from contextlib import closing, suppress
+from http.client import HTTPConnection
 
 import pytest
 
-from danube_raft import Key, Prefix, when
-from danube_raft.client.core.operation import Request
-from danube_raft.errors import Rejected, RequestTooLarge
-from danube_raft.wire import limits
-from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID
+from danube_raft import Key, when
 from tests.benchmarks.upgrade import (
+    LATEST_RELEASE,
     await_level,
     check_digests,
     check_downgrade_rejected,
+    feature_levels,
     hold_level,
     raise_level,
     reach_level,
+    released_cluster,
     replace_node,
 )
-from tests.process.release_scripts import DOWNGRADE_REMEDIES
+from tests.process.release_scripts import DOWNGRADE_REMEDIES, run_script
 from tests.support.compatibility.release import CHECKOUT, OLDEST_AND_NEWEST, load_release
 from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_cluster import RealCluster
-from tests.support.nodes.real_node import until
+from tests.support.nodes.real_node import WAIT_S, until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
-LARGE_READ = when().then(Key("/visited").put(True), Prefix("/many/").get())
-ALARM = Request("alarm", (1, "nospace", False), tuple)
-"""Only the etcd port sends this operation, so the client has no method for it."""
-CHANGE_MS = 60_000
+TOO_OLD = "is older than 0.11.0"
+WRITE_KEYS = """
+import sys
+from danube_raft import MetadataStore
+
+with MetadataStore(sys.argv[1].split(","), timeout_ms=60_000) as store:
+    for number in range(100):
+        store.put(f"/k/{number}", str(number) * 1_000)
+"""
 
 
-@pytest.fixture(params=OLDEST_AND_NEWEST)
-def old_release(request):
-    return load_release(request.param)
-
-
-def test_nodes_of_both_versions_form_one_cluster(old_release, tmp_path, monkeypatch):
+def test_nodes_of_both_versions_form_one_cluster(tmp_path, monkeypatch):
     """Each node leads once and serves forwarded requests.
 
     Then the release runs on data that this checkout created.
     """
+    old_release = load_release(LATEST_RELEASE)
     keys = ClusterKeys(tmp_path / "cluster.key")
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(keys.write_admin(tmp_path / "admin.key")))
-    # Release 0.1.0 lacks the second setting, and deletes all at once.
     cluster = RealCluster(tmp_path, cluster_key_file=keys.path, delete_max_keys=50, digest_ms=0)
     cluster.nodes[0].release = old_release.variables
     with cluster, cluster.store(consistency="linearizable") as store:
@@ -62,17 +64,6 @@ def test_nodes_of_both_versions_form_one_cluster(old_release, tmp_path, monkeypa
         assert store.count("/") == len(cluster.nodes) ** 2
 
 
-def check_level_3_is_rejected(node):
-    """The write in the transaction would show in the digest of a replica that applied it."""
-    with node.store() as store:
-        with pytest.raises(RequestTooLarge):
-            store.txn(LARGE_READ)
-        with pytest.raises(Rejected):
-            store.lease_grant(CHANGE_MS, lease=FIRST_NEGATIVE_LEASE_ID)
-        with pytest.raises(Rejected):
-            store._send(ALARM)
-
-
 def purge_log(node):
     """Take snapshots until all present entries have left the log of the node."""
     with node.store() as store:
@@ -86,37 +77,19 @@ def purge_log(node):
         until(is_purged, "a purged log")
 
 
-def test_feature_level_3_requires_all_nodes_upgraded_and_operator_action(tmp_path):
-    """Before the level rises, all nodes reject what needs it.
-
-    Afterwards, release 0.2.0 rejects both the log and the snapshots.
-    """
-    old_release = load_release("0.2.0")
+def test_release_rejects_log_and_snapshots_after_the_level_has_risen(tmp_path):
+    old_release = load_release(LATEST_RELEASE)
     cluster = RealCluster(tmp_path, digest_ms=0, snapshot_tail_entries=10)
-    first, second, third = cluster.nodes
+    first = cluster.nodes[0]
     first.release = old_release.variables
-    with cluster, cluster.store(1, consistency="linearizable") as store:
-        reach_level(cluster, 2)
-        for start in range(0, limits.LEVEL_2_MAX_READ_RECORDS + 1, 100):
-            store.txn(when().then(*(Key(f"/many/{number}").put(0) for number in range(start, start + 100))))
-        for leader in (first, second):
-            store.transfer_leadership(leader.raft_endpoint)
-            for node in (first, third):
-                check_level_3_is_rejected(node)
-            check_digests(cluster)
+    with cluster:
         hold_level(cluster, old_release)
         replace_node(first, CHECKOUT)
         # A rise that the first digest had caused would precede the second one in the log.
         check_digests(cluster)
         check_digests(cluster)
-        await_level(cluster, 2)
-        check_level_3_is_rejected(first)
-
+        await_level(cluster, old_release.feature_level)
         raise_level(cluster)
-        assert store.txn(LARGE_READ)
-        assert store.lease_grant(CHANGE_MS, lease=FIRST_NEGATIVE_LEASE_ID) == FIRST_NEGATIVE_LEASE_ID
-        store._send(ALARM)
-        check_digests(cluster)
 
         assert not list(first.data_dir.glob("snapshots/*.snap"))
         assert check_downgrade_rejected(first, old_release).endswith(DOWNGRADE_REMEDIES)
@@ -125,3 +98,77 @@ def test_feature_level_3_requires_all_nodes_upgraded_and_operator_action(tmp_pat
         check_digests(cluster)
         purge_log(first)
         assert re.search(r"a newer version wrote \S+\.snap", check_downgrade_rejected(first, old_release))
+
+
+@pytest.mark.parametrize("version", OLDEST_AND_NEWEST)
+def test_data_of_a_release_opens_after_an_upgrade_with_all_nodes_stopped(version, tmp_path):
+    old_release = load_release(version)
+    with released_cluster(tmp_path, old_release) as cluster:
+        run_script(old_release, tmp_path, WRITE_KEYS, ",".join(cluster.endpoints))
+        for node in cluster.nodes:
+            node.stop()
+        for node in cluster.nodes:
+            node.release = CHECKOUT.variables
+            node.spawn()
+        for node in cluster.nodes:
+            node.await_ready()
+        with cluster.store(consistency="linearizable") as store:
+            assert {record.key: record.value for record in store.get_prefix("/k/")} == {
+                f"/k/{number}": str(number) * 1_000 for number in range(100)
+            }
+            store.put("/after", 1)
+        check_digests(cluster)
+
+
+def test_node_takes_no_part_in_a_cluster_of_0_10_0_until_it_is_downgraded(tmp_path):
+    old_release = load_release("0.10.0")
+    with released_cluster(tmp_path, old_release) as cluster:
+        reach_level(cluster, old_release.feature_level)
+        node = cluster.await_leader()
+        others = [other for other in cluster.nodes if other is not node]
+        node.stop()
+        node.release = CHECKOUT.variables
+        health_address = f"127.0.0.1:{free_ports(1)[0]}"
+        node.environment["DANUBE_RAFT_HEALTH_LISTEN"] = health_address
+        node.spawn()
+
+        def names_all_others():
+            with suppress(OSError), closing(HTTPConnection(health_address, timeout=WAIT_S)) as connection:
+                connection.request("GET", "/ready")
+                response = connection.getresponse()
+                text = response.read().decode()
+                return response.status == 503 and TOO_OLD in text and all(each.raft_endpoint in text for each in others)
+            return False
+
+        cluster.until(names_all_others, "the reason for being unready")
+        run_script(old_release, tmp_path, WRITE_KEYS, ",".join(other.endpoint for other in others))
+        assert cluster.await_status(node)["leader_id"] == 0
+        lines = [line for line in node.log_path.read_text().splitlines() if TOO_OLD in line and "ERROR" in line]
+        assert len(lines) == len(others)
+
+        replace_node(node, old_release)
+        check_digests(cluster)
+        assert feature_levels(cluster) == {old_release.feature_level}
+
+
+def test_new_node_does_not_bootstrap_with_nodes_of_0_10_0(tmp_path):
+    with closing(released_cluster(tmp_path, load_release("0.10.0"))) as cluster:
+        node = cluster.nodes[0]
+        node.release = CHECKOUT.variables
+        for each in cluster.nodes:
+            each.spawn()
+        cluster.until(lambda: node.count_in_log(TOO_OLD), "the reason")
+        assert not node.count_in_log("joined cluster")
+
+
+def test_node_of_0_10_0_cannot_join(tmp_path):
+    (tmp_path / "old").mkdir()
+    with RealCluster(tmp_path, nodes=1) as cluster, closing(RealCluster(tmp_path / "old", nodes=1)) as old_cluster:
+        (leader,), (old_node,) = cluster.nodes, old_cluster.nodes
+        old_node.release = load_release("0.10.0").variables
+        old_node.arguments = ("--seed-nodes", leader.raft_endpoint)
+        old_node.environment["DANUBE_RAFT_JOIN"] = "true"
+        old_node.spawn()
+        cluster.until(lambda: leader.count_in_log(TOO_OLD), "the reason")
+        with cluster.store() as store:
+            assert len(store.members()) == 1

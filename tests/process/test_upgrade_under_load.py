@@ -15,6 +15,7 @@ from danube_raft.errors import (
     Uncertain,
 )
 from tests.benchmarks.upgrade import (
+    LATEST_RELEASE,
     await_level,
     check_digests,
     check_downgrade_rejected,
@@ -27,7 +28,7 @@ from tests.benchmarks.upgrade import (
 )
 from tests.process import permission_matrix
 from tests.process.release_scripts import COMMAND_LINE, DOWNGRADE_REMEDIES, REMEDY, run_script
-from tests.support.compatibility.release import CHECKOUT, OLDEST_AND_NEWEST, load_release
+from tests.support.compatibility.release import CHECKOUT, load_release
 from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.nodes.real_node import START_S, until
 from tests.support.suite.seeds import is_long_run
@@ -74,7 +75,7 @@ $ digest
 ...
 index ...: all states agree
 """.lstrip()
-"""What the command line of every release prints at each stage; `...` stands for what differs."""
+"""What the command line of the release prints at each stage; `...` stands for what differs."""
 ADMIN_RECORD = {"admin": True, "keys": {}, "read": ["*"], "write": ["*"]}
 FORBIDDEN_CALLS = (
     lambda store: store.get("/größe/STAGE"),
@@ -93,9 +94,9 @@ CLIENT_VARIABLES = {"UPGRADE_TIME_SCALE": "4", "UPGRADE_PAUSE_S": "0.05" if is_l
 """The cost of the load grows with the duration of the test, and so with the load on the machine."""
 
 
-@pytest.fixture(params=OLDEST_AND_NEWEST)
-def old_release(request):
-    return load_release(request.param)
+@pytest.fixture
+def old_release():
+    return load_release(LATEST_RELEASE)
 
 
 def check_commands(old_release, directory, stage, number):
@@ -175,9 +176,8 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
     monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", ",".join(cluster.endpoints))
     monkeypatch.setenv("DANUBE_RAFT_TIMEOUT", f"{BUSY_TIMEOUT_MS}ms")
 
-    # Below level 2 no etcd port opens. The matrix is costly, so it checks one node of each version.
-    has_etcd_ports = old_release.feature_level > 1
-    matrix = permission_matrix.PermissionMatrix(tmp_path, [first, last] if has_etcd_ports else [last])
+    # The matrix is costly, so it checks one node of each version.
+    matrix = permission_matrix.PermissionMatrix(tmp_path, [first, last])
 
     def upgrade():
         check_commands(old_release, tmp_path, "before", 1)
@@ -188,12 +188,11 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
         for node in (middle, last):
             replace_node(node, CHECKOUT)
         check_commands(old_release, tmp_path, "mixed", 2)
-        matrix.check([first, last], has_etcd_ports)
+        matrix.check([first, last], has_etcd_ports=True)
         replace_node(first, CHECKOUT)
         await_level(cluster, old_release.feature_level)
         raise_level(cluster)
-        # The command line of 0.1.0 finds users only by their copies under /users/, which the rise deletes.
-        check_commands(old_release if old_release.feature_level > 1 else CHECKOUT, tmp_path, "raised", 3)
+        check_commands(old_release, tmp_path, "raised", 3)
         matrix.check([last], has_etcd_ports=True)
 
     with ExitStack() as stack:

@@ -330,7 +330,7 @@ class Script:
         fields.pop("purged_index", None)
         # Unusual values are printed only when they occur.
         space_fields = ("low_space", "low_space_node_ids", "memory_capacity_bytes", "memory_node_id", "is_memory_full")
-        for field in (*space_fields, "offer_index", "received_index", "disk_latency_ms", "cause", "is_takeover"):
+        for field in (*space_fields, "offer_index", "received_index", "disk_latency_ms", "cause", "unused"):
             if not fields.get(field):
                 fields.pop(field, None)
         text = " ".join(f"{key}={value}" for key, value in fields.items())

@@ -74,7 +74,7 @@ def test_vote_for_an_earlier_boot_elects_no_leader():
 
 @pytest.mark.parametrize(("excess", "commit_index"), [(0, 3), (1, 2)], ids=["within the log", "beyond it"])
 def test_ack_without_a_nonce_counts_only_within_the_log(excess, commit_index):
-    """Followers of 0.6.0 and older echo no nonce."""
+    """The nonce does not reveal a leader that was reverted with its memory."""
     cluster, _ = revert_leader(0)
     propose_without_quorum(cluster, 1)
     leader = cluster[1]

@@ -145,19 +145,6 @@ def test_cluster_time_pauses_only_while_nothing_commits(stalled_disks, is_paused
     assert cluster[1].cluster_time(cluster.now) - time_ms == 1_000
 
 
-def test_deposed_leader_does_not_win_back_a_failed_takeover():
-    cluster = cluster_with_leader()
-    cluster.cut_links = {(1, 2)}
-    cluster.propose(1)
-    cluster.settle()
-    cluster.cut_links.clear()
-    for voter in (1, 3):
-        cluster[voter].step(peer.Header(0, 2, voter, 3, 0), peer.RequestVote(2, 2, True, is_takeover=True), cluster.now)
-        cluster.process_output(cluster.world.nodes[voter])
-    cluster.run(300)
-    assert cluster.leaders == {2: 1, 4: 3}
-
-
 def test_voter_with_more_entries_replaces_the_target_of_a_slow_leader():
     cluster = cluster_with_leader()
     cluster.cut_links = {(1, 2)}

@@ -161,7 +161,6 @@ class Node:
         self.core = Core(
             self.node_id, self.config, self.disk.recovered(), self.random, self.world.now, passive, boot_nonce
         )
-        self.core.enable_commit_offers()
 
     def has_deferred_messages(self):
         """Whether this node is the leader and has deferred messages to send."""

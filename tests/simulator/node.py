@@ -226,9 +226,6 @@ class Node:
         self._kv_server.on_snapshot_loaded = self._on_snapshot_loaded
         snapshot_io = SnapshotIo(self._open_snapshot_dir(), identity.cluster_id)
         self._consensus = ObservedConsensus(boot_info, self._rng, self.wall_clock.read, Counter())
-        if self.old_feature_level:
-            # Like releases up to 0.3.0, so that its followers use the history check for an old leader.
-            self._consensus._boot_nonce = 0
         disk = self.disk
         log_writer = LogWriter(boot_info, disk, disk.mark, snapshot_io, null_stopwatch, self._free_bytes)
         handlers = {LOG: log_writer, CONSENSUS: self._consensus, KV: self._kv_server}

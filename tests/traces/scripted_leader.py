@@ -7,7 +7,7 @@ import random
 
 from danube_raft.node.handler import KV
 from danube_raft.wire import local, peer
-from tests.support.stepped.scripted_voters import RELEASES, UNREACHABLE_MS, follow, lead
+from tests.support.stepped.scripted_voters import UNREACHABLE_MS, follow, lead
 
 PHASE_COUNT = 12
 TRANSFER_CAUSES = (peer.OPERATOR_REQUEST, peer.SLOW_CPU, peer.SLOW_NETWORK, peer.STALLED_DISK)
@@ -48,7 +48,7 @@ def _record_popped_messages(node, record):
 
 def _elect(rng):
     if rng.random() < 0.5:
-        return lead(release=rng.choice(("current", "current", *RELEASES)), bytes_per_ms=rng.choice((0, 0, 2_000)))
+        return lead(bytes_per_ms=rng.choice((0, 0, 2_000)))
 
     peers = follow(reply_fields={"backoff_ms": rng.choice((0, 2_000, 8_000))})
     peers.run(2_000)

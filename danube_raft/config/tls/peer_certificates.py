@@ -8,7 +8,7 @@ from danube_raft.config.settings import Config
 from danube_raft.config.tls.tls_context import ANONYMOUS_CIPHERS, TlsContext
 from danube_raft.config.tls.tls_policy import restrict_context
 from danube_raft.errors import ConfigInvalid
-from danube_raft.wire.key_delivery import ALPN_PROTOCOL, HTTP_ALPN_PROTOCOL, SINGLE_SESSION_ALPN_PROTOCOL
+from danube_raft.wire.key_delivery import ALPN_PROTOCOL, HTTP_ALPN_PROTOCOL
 
 
 def build_peer_context(config: Config, *, is_listener: bool) -> TlsContext:
@@ -17,8 +17,7 @@ def build_peer_context(config: Config, *, is_listener: bool) -> TlsContext:
     # The channel matches the host. Unlike etcd, OpenSSL ignores wildcards such as `*.etcd` and `*.my_net.local`.
     context.check_hostname = False
     restrict_context(context, config)
-    protocols = [ALPN_PROTOCOL, SINGLE_SESSION_ALPN_PROTOCOL]
-    context.set_alpn_protocols([*protocols, HTTP_ALPN_PROTOCOL] if is_listener else protocols)
+    context.set_alpn_protocols([ALPN_PROTOCOL, HTTP_ALPN_PROTOCOL] if is_listener else [ALPN_PROTOCOL])
     if not config.raft_cert_file:
         _allow_only_anonymous_ciphers(context, config)
         return context

@@ -130,20 +130,6 @@ def list_expiries(certificates: Iterable[Certificate]) -> list[int]:
     return [certificate.validity.stop for certificate in certificates if certificate.validity is not None]
 
 
-def allows_client_authentication(certificate: bytes) -> bool:
-    """Whether a DER certificate lists that purpose, or none (RFC 5280, section 4.2.1.12). Raises ValueError."""
-    from cryptography import x509  # noqa: PLC0415
-
-    _ignore_library_warnings()
-    try:
-        usage = x509.load_der_x509_certificate(certificate).extensions.get_extension_for_class(x509.ExtendedKeyUsage)
-    except x509.ExtensionNotFound:
-        return True
-    except (x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
-        raise ValueError(error) from None
-    return x509.ExtendedKeyUsageOID.CLIENT_AUTH in usage.value
-
-
 def list_hosts(certificate: Any) -> tuple[list[str], list[str]]:
     """Return the DNS names and the IP addresses in a certificate that the `ssl` module has decoded."""
     entries = certificate.get("subjectAltName", ())

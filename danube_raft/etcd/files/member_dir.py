@@ -91,13 +91,8 @@ class MemberDirReport(NamedTuple):
     """The file in `snap/` that the report describes, and that must be converted."""
     is_log_behind_database: bool = False
     """Whether the database has applied entries that the WAL lacks. The WAL may then have lost its end."""
-    compaction_revision: int = -1
-    """The last compaction, whether finished or only scheduled. Release 0.4.0 does not report it."""
-
-    @property
-    def is_comparable(self) -> bool:
-        """Whether the member's node runs a release that hashes its database."""
-        return self.compaction_revision >= 0
+    compaction_revision: int = 0
+    """The last compaction, whether finished or only scheduled."""
 
     @property
     def label(self) -> str:

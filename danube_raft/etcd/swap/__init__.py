@@ -14,7 +14,7 @@ Invariants:
    majority has installed the initialiser's snapshot.
 6. *Reversible.* No node fences etcd before the conversion has succeeded, and etcd's files keep their content.
 7. *Compared.* The source converts its database only if no two members' databases differ in what both hold
-   (`etcd/files/comparison.py`). Nodes of release 0.4.0 take no part in the comparison.
+   (`etcd/files/comparison.py`).
 
 After `etcdutl snapshot restore`, "every member" and "all members" mean a majority with identical restores.
 

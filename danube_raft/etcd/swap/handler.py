@@ -214,8 +214,6 @@ class ConversionBootstrap(Bootstrap):
         except ConfigInvalid as error:
             return self._fail(error, now)
 
-        if not source.report.is_comparable:
-            self._warn_once(f"etcd's databases are not compared, because the source {source.name} runs release 0.4.0")
         if hash_error := self._advance_hasher(participants):
             return self._fail(hash_error, now)
 
@@ -288,7 +286,8 @@ class ConversionBootstrap(Bootstrap):
 
     def _advance_hasher(self, participants: list[Participant]) -> Fatal | None:
         """Hash the ranges that the members share, and offer the result. Returns the error if that fails."""
-        ranges = comparison.list_ranges_to_hash(self._report, _list_comparable_reports(participants))
+        reports = [participant.report for participant in participants]
+        ranges = comparison.list_ranges_to_hash(self._report, reports)
         if ranges != self._hashed_ranges:
             self._close_hasher()
             self._hasher = self._start_hasher(ranges)
@@ -306,20 +305,17 @@ class ConversionBootstrap(Bootstrap):
 
         message = f"cannot hash the database of member {self._report.label}: {hasher.error.message}"
         if isinstance(hasher.error, Corrupt):
-            reports = [participant.report for participant in participants]
             message += f". {comparison.describe_repair([self._report], reports)}"
         return fatal_error(hasher.error.code, message)
 
     def _compare_databases(self, participants: list[Participant]) -> str:
         """Return whose hashes are missing; empty if the databases agree. Raises Corrupt if they differ."""
-        reports = _list_comparable_reports(participants)
+        reports = [participant.report for participant in participants]
         hashes = {}
         pending_names = []
         for participant in participants:
             report = participant.report
-            if not report.is_comparable:
-                self._warn_once(f"the database of {participant.name} is not compared, because it runs release 0.4.0")
-            elif ranges := comparison.list_ranges_to_hash(report, reports):
+            if ranges := comparison.list_ranges_to_hash(report, reports):
                 with suppress(codec.Malformed):
                     hashes[report] = DatabaseHashes.unpack(participant.offer.packed_hashes)
                 if report not in hashes or not hashes[report].keys.keys() >= set(ranges):
@@ -534,10 +530,6 @@ def check_member_count(members: list[StoredMember]) -> None:
     """Raise ConfigInvalid if so many nodes cannot bootstrap a cluster."""
     if len(members) > MAX_SEEDS:
         raise ConfigInvalid(f"etcd has {len(members)} members: start etcd, and remove all but {MAX_SEEDS}")
-
-
-def _list_comparable_reports(participants: list[Participant]) -> list[MemberDirReport]:
-    return [participant.report for participant in participants if participant.report.is_comparable]
 
 
 def _choose_source(participants: list[Participant]) -> Participant:

@@ -33,17 +33,13 @@ class Offer(NamedTuple):
 
 
 _FIELD_TYPES = tuple(get_type_hints(Offer).values())
-_OLDEST_FIELD_COUNT = Offer._fields.index("packed_hashes")
-"""Release 0.4.0 sends only this many fields."""
 
 
 def unpack_offer(data: bytes) -> Offer:
     """Unpack an offer, ignoring fields that a later version has added. Raises `codec.Malformed`."""
     fields = codec.unpack(data)
     codec.expect(
-        type(fields) is tuple
-        and len(fields) >= _OLDEST_FIELD_COUNT
-        and tuple(map(type, fields[: len(_FIELD_TYPES)])) == _FIELD_TYPES[: len(fields)],
+        type(fields) is tuple and tuple(map(type, fields[: len(_FIELD_TYPES)])) == _FIELD_TYPES,
         "a field of a conversion offer is missing or of the wrong type",
     )
     return Offer(*fields[: len(_FIELD_TYPES)])

@@ -106,7 +106,7 @@ class Bootstrap(Handler):
             if isinstance(message.message, peer.GetNodeInfo):
                 self._seeds.on_send_failed(edge, now)
         elif isinstance(message.message, peer.NodeInfo):
-            if self._seeds.receive(edge, message.message, now):
+            if self._seeds.receive(edge, message.message, now) and not message.message.is_too_old:
                 self._handle_node_info(message.message)
         elif isinstance(message.message, peer.PrepareInitReply):
             self._handle_prepare_reply(message.header.sender, message.message)
@@ -121,7 +121,8 @@ class Bootstrap(Handler):
                 self._nonce += 1
                 seed.record_request(self._nonce, now)
                 self._send(seed.edge, 0, peer.GetNodeInfo(self._nonce))
-        wait_reasons = self._advance_bootstrap(now)
+        too_old = self._seeds.describe_too_old(now)
+        wait_reasons = [too_old] if too_old else self._advance_bootstrap(now)
         if not self.done:
             self._log_wait_reason("; ".join(wait_reasons), now)
 
@@ -139,6 +140,10 @@ class Bootstrap(Handler):
         reply: peer.Message
         if isinstance(message, peer.GetNodeInfo):
             reply = self._node_info(message.nonce)
+        elif isinstance(message, peer.PrepareInit | peer.Invite) and (
+            too_old := self._seeds.describe_too_old(self._now)
+        ):
+            reply = peer.PrepareInitReply(promised=False, reason=too_old, cluster_id=message.cluster_id)
         elif isinstance(message, peer.PrepareInit):
             reply = self._handle_prepare_init(header, message)
         elif isinstance(message, peer.Invite):

@@ -27,7 +27,7 @@ from danube_raft.config import (
 from danube_raft.config.peer_urls import MemberUrls, list_dial_addresses
 from danube_raft.net import describe_dns_failures, is_ipv6_only
 from danube_raft.node.handler import SEED
-from danube_raft.wire import features
+from danube_raft.node.readiness import too_old_reason
 from danube_raft.wire.address import split_host_port
 from danube_raft.wire.entry import VOTER, EtcdMember, Member
 from danube_raft.wire.peer import NodeInfo
@@ -146,6 +146,13 @@ class Seeds:
         """Return the recent replies from seeds that belong to a running cluster."""
         return [seed.info for seed in self.others if seed.info and seed.info.initialised and seed.has_recent_reply(now)]
 
+    def describe_too_old(self, now: int) -> str:
+        """Name the seeds that have recently replied with a release that is too old; empty if there is none."""
+        addresses = [
+            seed.address for seed in self.others if seed.info and seed.info.is_too_old and seed.has_recent_reply(now)
+        ]
+        return too_old_reason(_join_with_and(addresses)).text if addresses else ""
+
     def find_by_node_id(self, node_id: int) -> Seed | None:
         """The seed whose last reply came from this node id."""
         return next((seed for seed in self.others if seed.info is not None and seed.info.node_id == node_id), None)
@@ -167,10 +174,8 @@ class Seeds:
         return tuple([members_by_id[node_id] for node_id in sorted(members_by_id)])
 
     def etcd_members(self, own_etcd_member: EtcdMember) -> tuple[EtcdMember, ...]:
-        """The rows of `members` that have a name or a URL; none if a seed's version would drop them as leader."""
+        """The rows of `members` that have a name or a URL."""
         replies = self.last_replies()
-        if any(info.feature_level < features.ETCD_MEMBERS for info in replies):
-            return ()
         rows = [EtcdMember(info.node_id, info.node_id, info.name, info.peer_urls, info.client_urls) for info in replies]
         return tuple(sorted(row for row in (own_etcd_member, *rows) if row.has_attributes))
 

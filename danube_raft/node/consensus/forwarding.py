@@ -3,8 +3,8 @@
 - A node that is not the leader forwards its own kv-server's requests and rejects those of other nodes. Otherwise two
   nodes that each consider the other the leader would forward a request back and forth forever.
 - The leader ignores a node that it has removed, so that node serves the membership requests of its own clients.
-- The kv-server of an older release resends its batches. If the leader has already appended a batch in this term, it
-  drops the copy: either the entry commits, or the leadership ends and every kv-server is notified.
+- The leader drops a batch that it has already appended in this term: either the entry commits, or the leadership ends
+  and every kv-server is notified.
 - A check for lost batches is appended only if its predecessor is missing, so a slow disk gets no additional write.
 - Clients repeat a slow write, at the same node or at another. If this node has already forwarded or appended all
   writes of a batch in this term, it passes on an empty batch instead, so that a payload crosses each link once.

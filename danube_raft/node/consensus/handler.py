@@ -52,7 +52,6 @@ from danube_raft.node.consensus.membership.discovery import Discovery
 from danube_raft.node.consensus.membership.member_changes import MemberChanges
 from danube_raft.node.consensus.membership.member_requests import MemberRequests
 from danube_raft.node.consensus.peers.address_queries import AddressQueries
-from danube_raft.node.consensus.peers.chunk_support import ChunkSupport
 from danube_raft.node.consensus.peers.copy_check import CopyCheck
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes, LeaderlessLogger
 from danube_raft.node.consensus.peers.peer_boots import PeerBoots
@@ -78,7 +77,7 @@ from danube_raft.raft.core import Core
 from danube_raft.raft.dispatch import RAFT_MESSAGES
 from danube_raft.raft.output import PeerMessage, RandomSource
 from danube_raft.raft.read_index import NOT_LEADER
-from danube_raft.wire import features, local, peer
+from danube_raft.wire import local, peer
 from danube_raft.wire.entry import ORIGIN_NODE_ID, VOTER, Configuration, Entry, Member, unpack_configuration
 from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
@@ -88,14 +87,7 @@ MAX_APPLY_DELAY_MS = 5
 Each message wakes the kv-server, which costs several times as much as applying one more write."""
 _DATA_PATH_MESSAGES = frozenset((local.Durable, local.Propose, local.ReadIndex, local.Applied, local.LogChunk))
 """Local messages that concern only ordinary writes and reads."""
-_DISPENSABLE_MESSAGES = (
-    peer.ReportRequest,
-    peer.MeasureLatency,
-    peer.LatencyReport,
-    peer.Ping,
-    peer.PingReply,
-    peer.VoterState,
-)
+_DISPENSABLE_MESSAGES = (peer.ReportRequest, peer.Ping, peer.VoterState)
 """Peer messages whose loss does not concern replication."""
 
 log = logging.getLogger("danube_raft.consensus")
@@ -182,7 +174,6 @@ class Consensus(Handler):
             elections,
             Succession(state, self._pinger, nodes.describe_node, elections.record_leader_transfer),
             self._pinger,
-            ChunkSupport(state),
             MemoryCapacities(state.identity.node_id, state.heartbeats),
             DiskSpace(state),
             LostFiles(state),
@@ -288,8 +279,6 @@ class Consensus(Handler):
         peer_messages = self._dispatch_raft_output(core, now)
         if self._history_check.is_due:
             self._history_check.tick(core, now)
-            # A check that has passed has given its deferred appends to the core.
-            peer_messages += self._dispatch_raft_output(core, now)
 
         if now >= state.housekeeping_due_at or core.leadership.needs_snapshot:
             self._run_housekeeping(core, now)
@@ -315,8 +304,6 @@ class Consensus(Handler):
         """Do the work that ordinary writes and reads do not trigger: snapshots, membership and logging."""
         state = self._state
         assert not core.log.has_unissued_write, "a commit index, purge or installation must not overtake a write"
-        if state.feature_level >= features.COMMIT_OFFERS:
-            core.enable_commit_offers()
         for run_housekeeping in self._housekeeping_hooks:
             run_housekeeping(core, now)
         self._known_nodes.update_links(core, now)
@@ -393,9 +380,7 @@ class Consensus(Handler):
 
     def _on_entries_applied(self, message: local.Applied, now: int) -> None:
         state = self._state
-        if state.feature_level != message.feature_level:
-            state.feature_level = message.feature_level
-            state.housekeeping_due_at = now
+        state.feature_level = message.feature_level
         if state.is_kv_state_loaded:
             state.require_core().on_applied(message.index)
             return

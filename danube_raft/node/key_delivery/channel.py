@@ -10,8 +10,6 @@ listens. The two ends therefore make a second handshake inside the first, with t
     outer session    dialer: client certificate    listener: server certificate
     inner session    dialer: server certificate    listener: client certificate
 
-A listener of release 0.4.0 makes no second handshake, so its one certificate must allow both purposes.
-
 All calls block, with a timeout. They run in threads that do nothing else.
 """
 
@@ -28,7 +26,6 @@ from danube_raft.config.addresses import certificate_name, is_loopback
 from danube_raft.config.tls.peer_certificates import build_peer_context
 from danube_raft.config.tls.tls_context import read_revoked_serials
 from danube_raft.config.tls.x509 import (
-    allows_client_authentication,
     is_valid_for_host,
     list_hosts,
     parse_ip,
@@ -44,7 +41,6 @@ from danube_raft.wire.codec import Malformed
 from danube_raft.wire.key_delivery import (
     ALPN_PROTOCOL,
     HTTP_ALPN_PROTOCOL,
-    SINGLE_SESSION_ALPN_PROTOCOL,
     CertificateRejected,
     DeliveryMessage,
 )
@@ -149,15 +145,12 @@ def dial(config: Config, address: str, source_host: str = "") -> Iterator[PeerCh
         is_local = is_local_connection(tcp_connection)
         outer = TlsStream(tcp_connection, build_peer_context(config, is_listener=False), host, IO_TIMEOUT_S)
         connection = outer
-        has_inner_session = _negotiated_protocol(outer) == ALPN_PROTOCOL
+        _check_protocol(outer)
 
         if config.raft_cert_file:
-            if has_inner_session:
-                connection = TlsStream(outer, build_peer_context(config, is_listener=True), None, IO_TIMEOUT_S)
-                # The listener has no source address, but could connect from the address at which it responds.
-                client_rejection = describe_rejection(config, connection.session, listener_ip, host)
-            else:
-                client_rejection = _describe_missing_client_purpose(outer)
+            connection = TlsStream(outer, build_peer_context(config, is_listener=True), None, IO_TIMEOUT_S)
+            # The listener has no source address, but could connect from the address at which it responds.
+            client_rejection = describe_rejection(config, connection.session, listener_ip, host)
             server_rejection = describe_host_mismatch(outer.session, host) or describe_rejection(config, outer.session)
             _reject_if_any(connection, server_rejection or client_rejection)
         yield PeerChannel(connection, is_local)
@@ -169,11 +162,10 @@ def accept(config: Config, tcp_connection: socket.socket, source_ip: str) -> Ite
     with _convert_errors():
         outer = TlsStream(tcp_connection, build_peer_context(config, is_listener=True), None, IO_TIMEOUT_S)
         connection = outer
-        has_inner_session = _negotiated_protocol(outer) == ALPN_PROTOCOL
+        _check_protocol(outer)
         if config.raft_cert_file:
-            if has_inner_session:
-                # This end has dialed no host. The dialer's address is checked against its client certificate.
-                connection = TlsStream(outer, build_peer_context(config, is_listener=False), source_ip, IO_TIMEOUT_S)
+            # This end has dialed no host. The dialer's address is checked against its client certificate.
+            connection = TlsStream(outer, build_peer_context(config, is_listener=False), source_ip, IO_TIMEOUT_S)
             rejection = describe_rejection(config, outer.session, source_ip)
             rejection = rejection or describe_rejection(config, connection.session)
             _reject_if_any(connection, rejection)
@@ -208,14 +200,13 @@ def _convert_tls_error(error: ssl.SSLError) -> ChannelFailed:
     return OtherProtocol(f"the TLS handshake failed: {reason}")
 
 
-def _negotiated_protocol(connection: TlsStream) -> str:
-    """Return the version of key delivery. Raises OtherProtocol."""
+def _check_protocol(connection: TlsStream) -> None:
+    """Raise OtherProtocol unless the other end serves key delivery."""
     protocol = connection.session.selected_alpn_protocol()
     if protocol == HTTP_ALPN_PROTOCOL:
         raise HttpReceived("it uses HTTP")
-    if protocol is None or protocol not in (ALPN_PROTOCOL, SINGLE_SESSION_ALPN_PROTOCOL):
+    if protocol != ALPN_PROTOCOL:
         raise OtherProtocol("it uses TLS but is not a danube-raft node; it may be a member of etcd")
-    return protocol
 
 
 def _reject_if_any(connection: TlsStream, reason: str) -> None:
@@ -224,15 +215,6 @@ def _reject_if_any(connection: TlsStream, reason: str) -> None:
         with suppress(OSError):
             connection.sendall(key_delivery.pack(CertificateRejected(reason)))
         raise ChannelFailed(f"this node rejects its certificate, {reason}")
-
-
-def _describe_missing_client_purpose(connection: TlsStream) -> str:
-    chain = (
-        ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in _verified_chain(connection.session)
-    )
-    if all(map(allows_client_authentication, chain)):
-        return ""
-    return "which does not allow client authentication. To use a separate client certificate, upgrade that node"
 
 
 def describe_host_mismatch(session: ssl.SSLObject, host: str) -> str:

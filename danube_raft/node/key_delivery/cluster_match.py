@@ -8,8 +8,7 @@ certificate, because clusters may share a CA. The greeting does:
 - Otherwise, a node that the greeting lists must respond to a query that is encrypted with the key. The waiting node
   needs such a response anyway in order to join, and a query recognizes a node under any alias.
 
-The sender applies the rule before it discloses the key, and the receiver before it accepts it. Either is enough to keep
-two clusters apart, so the other node may run release 0.4.0 or 0.5.0, which send no cluster ID and check nothing.
+The sender applies the rule before it discloses the key, and the receiver before it accepts it.
 """
 
 from __future__ import annotations

@@ -55,7 +55,7 @@ PURGE_COST_BYTES = 64 << 20
 _MUTATING_JOBS = local.Write | local.InstallPoint | local.Purge | local.StageChunk | local.CommitIndex | local.DiskTest
 _DURABLE_READ_JOBS = local.ReadLog | local.GetChain | local.ReadChunk
 """Their results stay correct if later writes are dropped."""
-_Job = _MUTATING_JOBS | _DURABLE_READ_JOBS | local.GetOutline | local.CompareEntry
+_Job = _MUTATING_JOBS | _DURABLE_READ_JOBS | local.GetOutline
 
 
 class LogWriter(Handler):
@@ -310,10 +310,6 @@ class LogWriter(Handler):
             self._send(local.Chain(*self._store.position_at(job.index)))
         elif isinstance(job, local.GetOutline):
             self._send(self._read_outline(job, self._store.last.index))
-        elif isinstance(job, local.CompareEntry):
-            stored_entries = self._store.read(job.entry.index, job.entry.index, 0)
-            is_different = stored_entries not in ((), (job.entry,))
-            self._send(local.EntryCompared(job.id, is_different))
         elif isinstance(job, local.ReadChunk):
             chunk = self._snapshot_io.read(job, self._now)
             self._send(chunk)

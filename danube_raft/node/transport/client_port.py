@@ -68,7 +68,7 @@ KEEPALIVE_TIMEOUT_MS = 60_000
 """The port closes a connection when the client's host has been unreachable for this long, or the client has read
 nothing from a full queue for this long. Otherwise the connection would hold its file descriptor forever."""
 REBIND_STALL_THRESHOLD_MS = 2_500
-"""After a longer pause, 0.1.0 clients may have disconnected: they use ZeroMQ heartbeats with a 4 s timeout. The margin
+"""After a longer pause, a client that uses ZeroMQ heartbeats with a 4 s timeout may have disconnected. The margin
 exists because two readings of the loop's clock may be 1.5 s apart without a pause."""
 UNBIND_TIMEOUT_S = 3.0
 """ZeroMQ closes a port within this time, in another thread.
@@ -174,9 +174,7 @@ def listen(socket: zmq.Socket[bytes], address: str, open_listener: TcpSocket | N
     return socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
 
-def rebind(
-    socket: zmq.Socket[bytes], address: str, reason: str = "after a pause, because some clients may have disconnected"
-) -> None:
+def rebind(socket: zmq.Socket[bytes], address: str) -> None:
     """Close all connections to an endpoint that `listen` returned, and listen there again. Raises PortInUse.
 
     After a pause, this avoids a crash in libzmq 4.3.5: if a remote end that uses ZeroMQ heartbeats disconnects while
@@ -193,7 +191,7 @@ def rebind(
                 raise PortInUse(f"cannot listen on {address} again: {error.strerror}; free the port") from None
             time.sleep(0.001)
         else:
-            log.info("closed all connections to %s %s", address, reason)
+            log.info("closed all connections to %s after a pause, because some clients may have disconnected", address)
             return
 
 

@@ -1,7 +1,7 @@
 """The *origin tag* of a Raft port, which shows a node without its cluster key whether it may be a sibling.
 
-Invariant: a member of a sibling has this node's own tag or `UNKNOWN_ORIGIN` (`node/siblings.py`), unless it has joined
-while it ran release 0.10.0 or older, which knows no siblings.
+Invariant: a member of a sibling has this node's own tag or `UNKNOWN_ORIGIN` (`node/siblings.py`), unless its bootstrap
+record was stored by 0.10.0 or older, which stored no origin.
 
 libzmq starts each connection with a signature, whose padding is the length of the socket's routing ID plus 1 (RFC 23,
 "Backwards Interoperability"). The tag is that length. It is not authenticated, so it only decides about a wait or a
@@ -13,7 +13,7 @@ from __future__ import annotations
 from danube_raft.wire.entry import BootstrapRecord, unpack_configuration
 
 NOT_RESTORED = 0
-"""A port without a routing ID has this tag, as do the ports of all releases up to 0.10.0."""
+"""A port without a routing ID has this tag."""
 UNKNOWN_ORIGIN = 1
 """The tag of a node that has lost its log and its bootstrap record. It also stands for a response without a tag."""
 MAX_TAG = 255

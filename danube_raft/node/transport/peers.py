@@ -35,13 +35,11 @@ from danube_raft.node.handler import (
     FromPeer,
     LinkDown,
     SendFailed,
-    SetFrameLimit,
     SetPeers,
-    SetUnchunkedPeers,
     ToPeer,
 )  # fmt: skip
 from danube_raft.node.transport.authenticator import Authenticator, require_authentication
-from danube_raft.node.transport.client_port import ReceivedFrames, listen, read_frames, rebind
+from danube_raft.node.transport.client_port import ReceivedFrames, listen, read_frames
 from danube_raft.node.transport.dealer import MAX_RECONNECT_MS, MONITOR_ID_PREFIX, Dealer
 from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD_MASK, PEER_IO_THREAD_COUNT, open_context
 from danube_raft.node.transport.loop import Endpoint
@@ -149,7 +147,6 @@ class PeerLinks:
         self._context = context
         self._counters = counters
         self._links: dict[int, _Link] = {}
-        self._unchunked_ids: frozenset[int] = frozenset()
         self._resolving_addresses: set[str] = set()
         self._logged_failure_addresses: set[str] = set()
         """Addresses whose connection failure has already been logged."""
@@ -184,7 +181,7 @@ class PeerLinks:
             self._resolve(link.address)
         return [LinkDown(node_id) for node_id in down_links]
 
-    def send(self, messages: list[SetPeers | SetUnchunkedPeers | ToPeer]) -> list[SendFailed]:
+    def send(self, messages: list[SetPeers | ToPeer]) -> list[SendFailed]:
         """Send each message on its connection. Returns the messages that could not be sent."""
         now = time.monotonic()
         if now >= self._next_resolve_at:
@@ -204,10 +201,8 @@ class PeerLinks:
                 else:
                     self._counters[PEER_MESSAGES_UNSENT] += 1
                     send_failures.append(SendFailed(*message))
-            elif isinstance(message, SetPeers):
-                self._set_peers(message)
             else:
-                self._unchunked_ids = message.node_ids
+                self._set_peers(message)
         return send_failures
 
     def find_connected_ip(self, address: str) -> str:
@@ -233,8 +228,7 @@ class PeerLinks:
         if link is None:
             return 0
         connection = peer.connection_for(message.message)
-        can_chunk = connection == peer.BULK and message.header.receiver not in self._unchunked_ids
-        return link.dealers[connection].try_send(message, can_chunk=can_chunk)
+        return link.dealers[connection].try_send(message, can_chunk=connection == peer.BULK)
 
     def _set_peers(self, peers: SetPeers) -> None:
         """Connect to new peers, and disconnect from those that left or have a new address."""
@@ -305,8 +299,6 @@ class PeerLinks:
 
 MAX_FRAMES_PER_PEER_MESSAGE = 3
 """Including the routing ID. Only a message in chunks has more."""
-REBIND_AFTER_PAUSE_MS = 3_500
-"""After a longer pause, 0.1.0 nodes may have disconnected: they use ZeroMQ heartbeats with a 5 s timeout."""
 KEEPALIVE_TIMEOUT_MS = 10_000
 """A port closes a connection when the peer's host has been unreachable for this long."""
 
@@ -339,40 +331,22 @@ class PeerPort:
         self._max_frames = MAX_FRAMES_PER_PEER_MESSAGE + config.peer_message_limit_bytes // peer.MAX_CHUNK_BYTES
         enable_keepalive(self.socket, KEEPALIVE_TIMEOUT_MS)
         self._counters = counters
-        self._endpoints = [
+        for address, listener in zip_longest(config.raft_listen_addresses, listeners):
             listen(self.socket, address, listener)
-            for address, listener in zip_longest(config.raft_listen_addresses, listeners)
-        ]
 
     def receive(self) -> Sequence[FromPeer] | None:
         """Receive one well-formed message. The handler checks whether it is meant for this node."""
         received_frames = read_frames(self.socket, self._max_frames, has_cluster_key=self._has_cluster_key)
         return unpack_peer_message(received_frames, 1, self._counters)
 
-    def send(self, messages: list[tuple[Envelope, bytes] | SetFrameLimit]) -> list[Any]:
+    def send(self, messages: list[tuple[Envelope, bytes]]) -> list[Any]:
         """Send replies. Drops those whose requester has disconnected, and counts them."""
-        for message in messages:
-            if isinstance(message, SetFrameLimit):
-                self._set_frame_limit(message.limit_bytes)
-                continue
-            envelope, body = message
+        for envelope, body in messages:
             try:
                 self.socket.send_multipart([*envelope, body], zmq.NOBLOCK)
             except zmq.ZMQError:
                 self._counters["peer_replies_dropped"] += 1
         return []
-
-    def _set_frame_limit(self, limit_bytes: int) -> None:
-        # libzmq reads this option only when it binds.
-        self.socket.setsockopt(zmq.MAXMSGSIZE, limit_bytes)
-        for endpoint in self._endpoints:
-            rebind(self.socket, endpoint, f"to set the frame limit to {limit_bytes} bytes, as part of an upgrade")
-
-    def resume(self, pause_ms: int) -> None:
-        """After a long pause, drop all connections."""
-        if pause_ms > REBIND_AFTER_PAUSE_MS:
-            for endpoint in self._endpoints:
-                rebind(self.socket, endpoint)
 
     def close(self) -> None:
         self.socket.close()

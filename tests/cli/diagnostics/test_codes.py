@@ -98,7 +98,6 @@ def backup_report(*retention_errors, listing_error=None):
 CASES = {
     "transfer": (lambda: election_report(peer.TimeoutNow()), check_elections, NOTE),
     "slow leader": (lambda: election_report(peer.TimeoutNow(peer.SLOW_CPU)), check_elections, WARNING),
-    "takeover": (lambda: election_report(peer.RequestVote(9, 2, True, True)), check_elections, WARNING),
     "crash": (lambda: exit_report(1), check_restarts, "check its log"),
     "kill": (lambda: exit_report(-signal.SIGKILL), check_restarts, "dmesg"),
     "own kill": (lambda: exit_report(-signal.SIGKILL, DiskFailed("I/O error")), check_restarts, "check its log"),

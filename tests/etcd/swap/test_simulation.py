@@ -3,8 +3,6 @@
 import pytest
 
 from danube_raft.etcd.swap.handler import LOST_MEMBER_ADVICE_DELAY_MS, ConversionBootstrap
-from danube_raft.etcd.swap.offer import Offer, unpack_offer
-from danube_raft.wire import codec
 from tests.support.etcd.conversion_world import ConversionWorld
 from tests.support.suite.seeds import series
 
@@ -147,32 +145,17 @@ def test_corrupt_member_is_named_by_all_and_nothing_changes(world, member_id, co
         assert [path.name for path in host.path.iterdir()] == ["member"]
 
 
-@pytest.mark.parametrize("member_id", [1, 3])
-def test_member_that_cannot_hash_converts_with_warning(world, caplog, member_id):
-    host = world.hosts[member_id - 1]
-    host.write_report(host.read_report()._replace(compaction_revision=-1))
-    converge(world)
-    assert "runs release 0.4.0" in caplog.text
-
-
 def test_converted_state_has_lowest_feature_level_of_members(world, monkeypatch):
     create_node_info = ConversionBootstrap._node_info
 
     def create_node_info_with_one_old_member(handler, nonce):
         info = create_node_info(handler, nonce)
-        return info._replace(feature_level=4) if handler is world.hosts[2].node else info
+        return info._replace(feature_level=9) if handler is world.hosts[2].node else info
 
     monkeypatch.setattr(ConversionBootstrap, "_node_info", create_node_info_with_one_old_member)
     converge(world)
     task, _ = world.conversions[world.cluster_id]
-    assert task.feature_level == 4
-
-
-def test_offer_without_hashes_is_accepted():
-    offer = Offer(b"report", 1, 2, 3, True)
-    assert unpack_offer(codec.pack(offer[:10])) == offer
-    with pytest.raises(codec.Malformed):
-        unpack_offer(codec.pack(offer[:9]))
+    assert task.feature_level == 9
 
 
 def test_member_that_alone_returned_to_etcd_rejoins(world):

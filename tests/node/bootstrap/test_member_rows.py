@@ -10,7 +10,7 @@ from danube_raft.errors import ConfigInvalid
 from danube_raft.node.bootstrap.handler import Bootstrap
 from danube_raft.node.bootstrap.seeds import Seeds
 from danube_raft.wire.entry import VOTER, EtcdMember, Member, pack_configuration, unpack_configuration
-from danube_raft.wire.peer import NodeInfo
+from danube_raft.wire.peer import TOO_OLD, NodeInfo
 from tests.support.stepped.bootstrap_world import BootstrapWorld
 
 MINUTE_MS = 60_000
@@ -34,17 +34,20 @@ def test_first_configuration_has_the_names_and_urls_of_all_seeds():
     assert [bootstrap_configuration(host).etcd_members for host in world.hosts] == [rows, rows]
 
 
-def test_first_configuration_has_no_table_if_a_seed_is_older(monkeypatch):
+def test_no_cluster_is_bootstrapped_with_a_seed_that_is_too_old(monkeypatch):
     node_info = Bootstrap._node_info
 
     def node_info_of_mixed_versions(self, nonce):
         info = node_info(self, nonce)
-        return info._replace(feature_level=1, name="", peer_urls=()) if info.node_id == 30 else info
+        return info._replace(feature_level=TOO_OLD) if info.node_id == 30 else info
 
     monkeypatch.setattr(Bootstrap, "_node_info", node_info_of_mixed_versions)
     world = BootstrapWorld(1, 3, [10, 20, 30])
-    start_named_hosts(world)
-    assert [bootstrap_configuration(host).etcd_members for host in world.hosts] == [()] * 3
+    for host in world.hosts:
+        host.start()
+    world.run_for(5_000)
+    assert not world.completed_clusters
+    assert all("is older than 0.11.0" in host.node.wait_reason for host in world.hosts[:2])
 
 
 @pytest.mark.slow

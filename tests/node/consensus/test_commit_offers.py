@@ -1,9 +1,6 @@
-"""Commit offers on whole nodes: the feature level that enables them, and the acknowledgment of a write."""
-
-import pytest
+"""Commit offers on whole nodes: the acknowledgment of a write."""
 
 from danube_raft.config import Config
-from danube_raft.kv import limits
 from danube_raft.wire import peer
 from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 
@@ -16,15 +13,12 @@ class ClusterWithLostAcks(SteppedCluster):
             super()._deliver(sender, item)
 
 
-@pytest.mark.parametrize("level", [3, 4])
-def test_offers_start_at_feature_level_4(monkeypatch, level):
-    monkeypatch.setattr(limits, "FEATURE_LEVEL", level)
+def test_follower_acknowledges_a_write_before_the_leader_has_its_ack():
     cluster = ClusterWithLostAcks([MemoryNode(number, Config(), 1_000) for number in (1, 2, 3)], 1_000)
     leader = cluster.await_leader()
     cluster.advance(3_000)
-    assert leader.kv.replica.machine.feature_level == level
     follower = next(node for node in cluster.running_nodes() if node is not leader)
     cluster.drops_acks = True
     request_id = follower.send("put", "/key", b"value", timeout_ms=5_000)
     cluster.advance(50)
-    assert len(follower.pop_replies(request_id)) == (level == 4)
+    assert len(follower.pop_replies(request_id)) == 1

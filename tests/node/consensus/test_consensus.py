@@ -271,7 +271,7 @@ def test_follower_campaigns_soon_after_leader_disconnects():
     node = SteppedConsensus()
     node.follow(1)
     node.receive(LINKS, LinkDown(3))
-    assert node.handler.next_timer() - node.now >= Config().election_min_ms
+    assert node.election_at - node.now >= Config().election_min_ms
     node.receive(LINKS, LinkDown(1))
     node.now += Config().heartbeat_ms + Config().retry_max_ms
     node.tick()

@@ -544,16 +544,16 @@ def test_invalid_or_non_leader_chunks_are_rejected():
 def test_chunk_does_not_reset_election_timer():
     """Chunks use a separate connection and may be queued for minutes, so they do not show that the leader is alive."""
     node = make_follower()
-    previous_timer = node.handler.next_timer()
+    previous_timer = node.election_at
     node.now += 300
     node.receive_from_peer(1, chunk())
-    assert node.handler.next_timer() == previous_timer
+    assert node.election_at == previous_timer
 
 
 def test_candidate_skips_snapshot_install_and_next_leader_resumes_it():
     node = make_follower()
     node.receive_from_peer(1, chunk())
-    node.now = node.handler.next_timer()
+    node.now = node.election_at
     node.tick()
     assert node.handler.report(node.now)["role"] == "pre-candidate"
     node.sent.clear()

@@ -5,6 +5,7 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.errors import DataDirCopied
 from danube_raft.node.handler import QUERIES, FromPeer, PeerQuery, SetPeers
+from danube_raft.node.readiness import missing_member_reasons
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import VOTER, Configuration, MemberChangeRecord, pack_configuration
 from tests.support.stepped.stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
@@ -115,12 +116,10 @@ def test_old_copy_at_the_members_address_must_take_a_new_id(node, boot_epoch, la
     assert node.pop_peer_messages(peer.LaterBoot) == [(3, peer.LaterBoot(later_epoch))]
 
 
-@pytest.mark.parametrize("boot_nonce", [0, 1], ids=["release 0.5.0", "this release"])
-def test_copy_exits_before_it_opens_its_links(node, boot_nonce):
+def test_copy_exits_if_the_original_responds(node):
     node.advance(Config().election_min_ms)
     with pytest.raises(DataDirCopied, match=f"the member at {OWN_ADDRESS} run on copies of one data directory"):
-        respond(node, OWN_ADDRESS, 2, {"boot_epoch": 4, "boot_nonce": boot_nonce})
-    assert not node.peek(SetPeers)
+        respond(node, OWN_ADDRESS, 2, {"boot_epoch": 4, "boot_nonce": 1})
 
 
 def test_copy_with_a_new_id_exits_if_its_old_id_responds():
@@ -128,18 +127,6 @@ def test_copy_with_a_new_id_exits_if_its_old_id_responds():
     node = SteppedConsensus(4, replaces=(3,))
     with pytest.raises(DataDirCopied):
         respond(node, ADDRESS_3, 3, ORIGINAL)
-
-
-@pytest.mark.parametrize("responder", ["itself", "another member", "another cluster", "none"])
-def test_links_open_if_no_original_responds(node, responder):
-    if responder == "none":
-        node.advance(Config().election_max_ms)
-    else:
-        boot = {"boot_epoch": 4, "boot_nonce": node.handler._boot_nonce} if responder == "itself" else ORIGINAL
-        respond(
-            node, OWN_ADDRESS, 2 + (responder == "another member"), boot, CLUSTER + (responder == "another cluster")
-        )
-    assert node.peek(SetPeers)
 
 
 def test_node_at_a_reported_address_prevails_only_with_a_leader(node):
@@ -165,3 +152,19 @@ def test_leader_of_copies_finds_its_original_through_a_silent_member():
     respond(node, ADDRESS_3, 3, ORIGINAL, configuration=pack_configuration(Configuration(originals)))
     with pytest.raises(DataDirCopied):
         respond(node, OTHER_ADDRESS, 2, ORIGINAL, leader_id=3)
+
+
+def test_node_that_is_too_old_is_ignored_until_it_is_upgraded(node, caplog):
+    for _ in range(2):
+        node.receive_from_peer(3, PRE_VOTE, **ORIGINAL)
+        respond(node, ADDRESS_3, 3, ORIGINAL, feature_level=peer.TOO_OLD)
+        node.advance(1_000)
+    assert not node.pop_peer_messages(peer.PreVoteReply)
+    assert 3 not in dict(node.pop_sent(SetPeers)[-1].addresses)
+    (reason,) = missing_member_reasons(node.handler.report(node.now))
+    assert f"{ADDRESS_3} (node 3) is older than 0.11.0" in reason.text
+    assert caplog.text.count(reason.text) == 1
+
+    assert is_admitted(node, ADDRESS_3, {"boot_epoch": 6, "boot_nonce": 2})
+    assert 3 in dict(node.pop_sent(SetPeers)[-1].addresses)
+    assert "too_old" not in node.handler.report(node.now)

@@ -4,8 +4,6 @@ import random
 
 import pytest
 
-from danube_raft.kv import limits
-from danube_raft.node.consensus.membership import discovery
 from danube_raft.node.consensus.membership.etcd_member_requests import MAX_RESERVATIONS, WAITING_FOR_CATCH_UP_MESSAGE
 from danube_raft.node.consensus.membership.etcd_members import list_members
 from danube_raft.wire.cluster_operations import (
@@ -130,19 +128,6 @@ def test_table_arrives_in_a_snapshot_and_survives_a_restart():
     cluster.partitioned.add(follower.node_id)
     follower.power_loss()
     assert follower.status()["etcd_members"] == members
-
-
-def test_older_release_does_not_join_a_cluster_with_a_table(monkeypatch, caplog):
-    """The level in the leader's state machine may still be below the level of the table."""
-    monkeypatch.setattr(limits, "FEATURE_LEVEL", 3)
-    cluster = EtcdMemberCluster(1)
-    assert cluster.nodes[1].machine.feature_level == 3
-    add(cluster, 2)
-    monkeypatch.setattr(discovery, "FEATURE_LEVEL", 3)
-    cluster.start(2)
-    cluster.advance(5_000)
-    assert cluster.configuration.voters == (1,)
-    assert "its version supports feature level 3, but the cluster is at level 4" in caplog.text
 
 
 class Operator:

@@ -1,7 +1,5 @@
 """The history check in the consensus process. The test acts as the log-writer and the peers."""
 
-from contextlib import nullcontext
-
 import pytest
 
 from danube_raft.config import Config
@@ -15,8 +13,8 @@ NONCE = 99
 CHAIN, OTHER_CHAIN = b"a" * 16, b"b" * 16
 TERM_STARTS = pack_term_starts([TermStart(1, 2, CHAIN)])
 OTHER_TERM_STARTS = pack_term_starts([TermStart(1, 2, OTHER_CHAIN)])
-HEARTBEAT = peer.Heartbeat(1, 9, 0, False, NONCE)
-APPEND = peer.AppendEntries(9, 2, 10, 0, entries(10, 10), NONCE)
+HEARTBEAT = peer.Heartbeat(1, 9, 0)
+APPEND = peer.AppendEntries(9, 2, 10, 0, entries(10, 10))
 
 
 def follower():
@@ -56,9 +54,7 @@ def test_follower_defers_leader_messages_until_log_divergence_check_passes():
     for message in (HEARTBEAT, APPEND, peer.ForwardReadReply((2, 4, 8), 5), chunk()):
         node.receive_raw_from_peer(1, message)
     request = read_outline(node)
-    assert node.pop_peer_messages(peer.HeartbeatReply) == [
-        (1, peer.HeartbeatReply(1, 0, 0, True, supports_chunks=True))
-    ]
+    assert node.pop_peer_messages(peer.HeartbeatReply) == [(1, peer.HeartbeatReply(1, 0, 0, True))]
     assert node.peek(local.Write | local.ReadReady | local.StageChunk) == []
     assert node.handler.report(node.now)["commit_index"] == 0
     deliver_compare_reply(node, request)
@@ -101,17 +97,17 @@ def test_follower_retries_log_comparison_request_and_ignores_stale_replies():
 @pytest.mark.parametrize(
     ("sender", "nonce", "silence_ms", "is_repeated"),
     [
-        (1, NONCE, 0, False),
-        (3, NONCE, 0, True),
-        (1, NONCE + 1, 0, True),
-        (1, NONCE, Config().election_min_ms + 1, True),
+        (1, 0, 0, False),
+        (3, 0, 0, True),
+        (1, NONCE, 0, True),
+        (1, 0, Config().election_min_ms + 1, True),
     ],
     ids=["same leader", "second leader of the term", "reverted disk", "reverted memory"],
 )
 def test_log_divergence_check_is_repeated_if_leader_may_have_changed(sender, nonce, silence_ms, is_repeated):
     node = verified_follower()
     node.now += silence_ms
-    node.receive_raw_from_peer(sender, APPEND._replace(boot_nonce=nonce))
+    node.receive_raw_from_peer(sender, APPEND, boot_nonce=nonce, boot_epoch=1 + bool(nonce))
     assert bool(node.peek(local.GetOutline)) == is_repeated
     assert bool(node.peek(local.Write)) != is_repeated
 
@@ -138,59 +134,22 @@ def test_snapshot_of_the_previous_leader_is_not_installed():
     assert node.pop_sent(local.InstallPoint) == []
 
 
-# ---------------------------------------------------------------- a leader of release 0.3.0
-
-
-def resend_last_entry(node):
-    """An old leader probes, is rejected, and resends entry 9. Returns the job for the log-writer."""
-    node.receive_raw_from_peer(1, APPEND._replace(boot_nonce=0))
-    assert node.pop_peer_messages(peer.AppendReply) == [(1, peer.AppendReply(False, 9, 8, 2, False))]
-    node.receive_raw_from_peer(1, peer.AppendEntries(8, 2, 10, 0, entries(9, 10)))
-    (job,) = node.pop_sent(local.CompareEntry)
-    assert job.entry == entries(9, 9)[0]
-    assert node.peek(local.Write) == node.pop_peer_messages(peer.CompareLog) == []
-    return job
-
-
-def test_follower_accepts_old_release_leader_whose_resent_entry_matches():
-    node = follower()
-    node.receive(LOG, local.EntryCompared(resend_last_entry(node).id, differs=False))
-    assert node.pop_peer_messages(peer.AppendReply) == [(1, peer.AppendReply(True, 10, 0, 0, True))]
-
-
-def test_follower_exits_if_entry_resent_by_old_release_leader_differs():
-    node = follower()
-    with pytest.raises(HistoryConflict, match="entry 9 "):
-        node.receive(LOG, local.EntryCompared(resend_last_entry(node).id, differs=True))
-
-
-@pytest.mark.parametrize("differs", [True, False])
-def test_follower_rejects_old_release_leader_missing_entries_of_its_own_term(differs):
-    """If only a no-op can be compared, the follower waits for the leader's next entry."""
-    node = follower()
-    node.receive_raw_from_peer(1, peer.AppendEntries(5, 2, 5, 0, ()))
-    assert node.pop_peer_messages(peer.AppendReply) == [(1, peer.AppendReply(False, 5, 4, 2, False))]
-    node.advance(Config().heartbeat_ms)
-    node.receive_raw_from_peer(1, peer.AppendEntries(4, 2, 5, 0, entries(5, 5)))
-    (job,) = node.pop_sent(local.CompareEntry)
-    with pytest.raises(HistoryConflict, match="entry 5 ") if differs else nullcontext():
-        node.receive(LOG, local.EntryCompared(job.id, differs))
-        assert node.pop_peer_messages(peer.AppendReply) == [(1, peer.AppendReply(False, 4, 8, 2, False))]
-    assert node.handler.report(node.now)["commit_index"] == 0
-
-
 @pytest.mark.parametrize("is_housekeeping_due", [True, False])
 def test_deferred_append_is_written_before_its_commit_index(is_housekeeping_due):
-    """The logs conflict directly after the snapshot, so the check passes in `tick`, without the log-writer.
+    """The logs conflict directly after the snapshot, and the append waits for the check.
 
     If the commit index were saved first, a restart would apply the old entries 6 to 8, which were never committed.
     """
     node = SteppedConsensus(recovered=recovered(purged=5, last=9, term=2), points=((5, 2),))
     node.term = 3
-    if not is_housekeeping_due:
-        node.receive_raw_from_peer(1, HEARTBEAT._replace(boot_nonce=0))
-    node.sent.clear()
     node.receive_raw_from_peer(1, peer.AppendEntries(5, 2, 8, 0, entries(6, 8, term=3)))
+    leader_starts = pack_term_starts([TermStart(1, 2, CHAIN), TermStart(6, 3, CHAIN)])
+    deliver_compare_reply(node, read_outline(node), leader_starts)
+    request = read_outline(node)  # of the last shared entry
+    if is_housekeeping_due:
+        node.now += Config().heartbeat_ms
+    node.sent.clear()
+    deliver_compare_reply(node, request, leader_starts)
     assert node.pop_peer_messages(peer.AppendReply) == [(1, peer.AppendReply(True, 8, 0, 0, True))]
     node.advance(Config().heartbeat_ms)
     node.receive_raw_from_peer(1, peer.Heartbeat(2, 8, 0))

@@ -115,12 +115,12 @@ def test_rival_commits_faster_if_the_leaders_quorum_needs_a_slow_disk():
     assert LeaderRanking(voters((1, 2, 3)), LEADER, reports, {2: 1, 3: UNREACHABLE_MS}).commits_faster(2)
 
 
-def rank(voter_count, slow_links, default_ms=1, older_ids=(), **options):
-    """`slow_links` is by ascending pair of voters. The nodes in `older_ids` report no links, as in 0.6.0."""
+def rank(voter_count, slow_links, default_ms=1, **options):
+    """`slow_links` is by ascending pair of voters."""
     nodes = range(1, voter_count + 1)
     rows = {a: {b: slow_links.get((min(a, b), max(a, b)), default_ms) for b in nodes} | {a: 0} for a in nodes}
     states = {
-        node: make_state(commit_latency_ms(voters(nodes), row, {}), 0, {} if node in older_ids else row)
+        node: make_state(commit_latency_ms(voters(nodes), row, {}), 0, row)
         for node, row in rows.items()
         if row[LEADER] < UNREACHABLE_MS
     }
@@ -136,10 +136,6 @@ def test_lagging_voter_is_no_successor_for_a_moderate_gain():
     links = {(1, other): 400 for other in (2, 3, 4, 5)} | {(2, other): 60 for other in (3, 4, 5)}
     assert rank(5, links, default_ms=120).better_ids == [2]
     assert not rank(5, links, default_ms=120, lagging_ids=[2]).better_ids
-
-
-def test_voter_that_reports_no_links_does_not_count_as_better_connected():
-    assert rank(5, {(1, 5): 500, (2, 3): UNREACHABLE_MS}, older_ids=(2, 3)).better_ids == [4]
 
 
 @pytest.mark.parametrize(("link_ms", "better_ids"), [(800, [2]), (1_200, [])])

@@ -187,9 +187,8 @@ def test_leader_lists_running_members_that_are_low_on_space():
     [
         (peer.Heartbeat(0, 0, 0, low_space_node_ids=(3,)), [3]),
         (peer.Heartbeat(0, 0, 0, low_space_node_ids=(2,)), []),
-        (peer.Heartbeat(0, 0, 0, low_space=True), [1]),
     ],
-    ids=["other member", "outdated report of itself", "leader of 0.4.0"],
+    ids=["other member", "outdated report of itself"],
 )
 def test_follower_learns_which_members_are_low_on_space(heartbeat, node_ids):
     node = SteppedConsensus()

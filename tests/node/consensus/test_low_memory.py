@@ -12,7 +12,6 @@ from danube_raft.node.condition import fault_reasons
 from danube_raft.node.consensus.faults.memory_capacity import REPORT_LIFETIME_MS
 from danube_raft.node.kv_server.cleanup import retention
 from danube_raft.node.system.memory import MemoryLimit
-from danube_raft.wire import peer
 from danube_raft.wire.client import REPLY_STATUS
 from danube_raft.wire.lease_operations import LeaseGrantOp
 from danube_raft.wire.limits import BACKUP_LEASE_ID
@@ -220,14 +219,6 @@ def test_new_leader_keeps_the_capacity_of_a_silent_node():
     new_leader = cluster.await_leader(other_than=leader.node_id)
     cluster.advance(500)
     assert put(cluster, new_leader, "/new") == NoSpace.code
-
-
-def test_full_leader_sets_low_space_for_nodes_of_0_3_0():
-    cluster, leader, _, _ = start_cluster()
-    fill(cluster, leader)
-    leader.advance(200)
-    heartbeats = [item.message for item in leader.to_peers if isinstance(item.message, peer.Heartbeat)]
-    assert {heartbeat.low_space for heartbeat in heartbeats} == {True}
 
 
 def test_oversized_quota_is_logged_once(caplog):

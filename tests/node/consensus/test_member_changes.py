@@ -145,7 +145,7 @@ def test_leader_caps_number_of_nodes_joining_at_once():
     assert len(links.addresses) == 2 + MAX_JOINING_NODES
 
 
-@pytest.mark.parametrize(("level", "should_join"), [(1, False), (2, True)])
+@pytest.mark.parametrize(("level", "should_join"), [(9, False), (10, True)])
 def test_node_below_feature_level_cannot_join(level, should_join, caplog):
     """Regression: it became a voter, exited at the first entry that it could not apply, and was missing from the
     quorum.
@@ -153,7 +153,7 @@ def test_node_below_feature_level_cannot_join(level, should_join, caplog):
     node = SteppedConsensus()
     node.win_election()
     node.receive_from_peer(1, peer.AppendReply(True, 2, 0, 0, True))
-    node.receive(KV, local.Applied(0, feature_level=2))
+    node.receive(KV, local.Applied(0, feature_level=10))
     new_member = MEMBERS[3]
     node.receive_from_peer(4, peer.Join(VOTER, new_member.raft_addr, new_member.client_addr, (), feature_level=level))
     node.receive_from_peer(4, peer.AppendReply(True, 2, 0, 0, True))

@@ -119,7 +119,7 @@ def test_options_of_add_override_client_address(cluster, monkeypatch, new_node, 
     else:
         cluster.await_invitation(9, client_advertise="host3:7750")
     if new_node.endswith("0.11.0"):
-        monkeypatch.setattr(OwnAddressClaim, "build_join", lambda _self, _core, _configurations, join, _now: join)
+        monkeypatch.setattr(OwnAddressClaim, "build_join", lambda _self, _configurations, join, _now: join)
     assert cluster.request("add", NEW, learner, old_name) == ""
     assert cluster.read_kinds() == expected
 

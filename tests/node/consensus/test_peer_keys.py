@@ -164,8 +164,7 @@ def test_cluster_key_without_node_key_permits_only_discovery_queries(port, keys)
 def test_member_key_is_accepted_until_removal(port):
     client = port.connect(SECRETS[3])
     port.send(client, 3, peer.RequestPreVote(3, 9, 2))
-    port.pump(lambda: port.node.peek(ToPeer))
-    assert [type(item.message) for item in port.node.pop_sent(ToPeer)] == [peer.PreVoteReply]
+    port.pump(lambda: port.node.pop_peer_messages(peer.PreVoteReply))
     remove_node_3(port.node)
     port.node.sent.clear()
     messages = [HEARTBEAT, NODE_INFO_REQUEST]

@@ -1,4 +1,4 @@
-"""The pings and replies of node 2, also among older releases."""
+"""The pings and replies of node 2."""
 
 import pytest
 
@@ -16,13 +16,6 @@ def test_pings_stay_rare_while_no_voter_would_do_better(round_trip_ms):
     peers.received.clear()
     peers.run(5_000)
     assert 0 < len(peers.list_received(peer.Ping)) <= 2 * 10
-    assert not peers.list_received(peer.MeasureLatency | peer.LatencyReport)
-
-
-def test_nodes_before_0_6_receive_no_pings():
-    peers = lead({1: 300, 3: 300}, feature_level=5)
-    assert peers.run(3_000) is None
-    assert not peers.list_received(peer.Ping | peer.MeasureLatency | peer.LatencyReport)
 
 
 def test_forwarded_write_without_progress_makes_the_pings_urgent():
@@ -114,8 +107,7 @@ def test_ping_that_cannot_be_sent_does_not_pause_replication():
 @pytest.mark.parametrize(
     "report",
     [
-        peer.LatencyReport(-1),
-        peer.LatencyReport(1, 0, 0, (1, 2), (1,), (1, 1)),
+        peer.VoterState(1, True, 0, (1,), (), (), -1, (1,), (1,)),
         peer.VoterState(1, True, 0, (1, 2, 3), (), (), 0, (1,), (1,)),
     ],
 )
@@ -123,18 +115,6 @@ def test_inconsistent_report_is_rejected(report):
     node = follow().node
     node.receive_from_peer(3, report)
     assert node.rejected_messages == 1
-
-
-@pytest.mark.parametrize("release", ["0.6.0", "0.7.0"])
-def test_leader_of_an_older_release_gets_its_echoes_and_reports(release):
-    peers = follow(round_trip_ms={1: 300, 3: 50}, release=release)
-    peers.run(8_000)
-    peers.node.receive_from_peer(1, peer.MeasureLatency())
-    peers.node.receive_from_peer(1, peer.Ping(7, b"x"))
-    peers.run(300)
-    report = peers.list_received(peer.LatencyReport)[-1]
-    assert (report.latency_ms, report.peer_ids, report.best_ms) == (50, (1, 3), (300, 50))
-    assert peers.list_received(peer.PingReply) == [peer.PingReply(7, peer.PADDING)]
 
 
 def test_follower_reports_its_own_pause_for_an_election_timeout():
@@ -148,9 +128,7 @@ def test_follower_reports_its_own_pause_for_an_election_timeout():
     assert peers.ping().commit_ms < 200
 
 
-@pytest.mark.parametrize(("has_short_queue", "expected_ms"), [(True, 200), (False, local.UNKNOWN_ROUND_TRIP_MS)])
-def test_window_gets_the_longest_round_trip_unless_a_voter_is_older(has_short_queue, expected_ms):
+def test_window_gets_the_longest_round_trip():
     peers = lead({1: 60, 3: 200})
-    peers.reply_fields["has_short_queue"] = has_short_queue
     peers.run(3_000)
-    assert peers.node.handler._pinger.round_trip_ms == pytest.approx(expected_ms, abs=2 * STEP_MS)
+    assert peers.node.handler._pinger.round_trip_ms == pytest.approx(200, abs=2 * STEP_MS)

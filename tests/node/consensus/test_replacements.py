@@ -14,16 +14,13 @@ import pytest
 from danube_raft.errors import InvalidArgument, RemovedFromCluster
 from danube_raft.node.consensus.membership.address_claims import MAX_STORED_REFUTATIONS, has_stored_refutation
 from danube_raft.node.consensus.membership.discovery import _find_last_change
-from danube_raft.node.consensus.membership.member_changes import MemberChanges
 from danube_raft.node.consensus.membership.member_requests import _find_removal
 from danube_raft.node.consensus.peers.known_nodes import was_removed
-from danube_raft.node.handler import PeerQuery
 from danube_raft.raft.membership import ConfigurationEntry
-from danube_raft.raft.views import LogView
 from danube_raft.wire import peer
 from danube_raft.wire.entry import VOTER, Member
 from tests.support.stepped import etcd_member_cluster
-from tests.support.stepped.etcd_member_cluster import EtcdMemberCluster, HostNode, host_config, peer_url
+from tests.support.stepped.etcd_member_cluster import EtcdMemberCluster, host_config, peer_url
 from tests.support.stepped.stepped_consensus import MEMBERS, SteppedConsensus
 from tests.support.suite.seeds import series
 
@@ -290,69 +287,11 @@ def test_exited_pod_is_not_added_after_its_successor():
     assert set(core.configuration.voters) == {2, 3, 5}
 
 
-# ---------------------------------------------------------------- leaders up to 0.9.0
-
-
-@pytest.fixture
-def joins(monkeypatch):
-    """The Joins that non-members have sent."""
-    joins, route = [], HostNode._route
-
-    def record(node, sender, edge, message):
-        if isinstance(message, PeerQuery) and isinstance(message.message, peer.Join):
-            joins.append(message.message)
-        route(node, sender, edge, message)
-
-    monkeypatch.setattr(HostNode, "_route", record)
-    return joins
-
-
-def test_join_hides_shared_client_address_from_older_leaders(client_addresses, joins):
-    cluster = EtcdMemberCluster()
-    client_addresses[4] = OWNED
-    node = cluster.start(4)
-    close_raft_port(cluster, node)
-    cluster.advance(200)
-    joins.clear()
-    cluster.down.add(3)
-    cluster.advance(1_000)
-    restart(cluster, [node], 100)
-    cluster.advance(1_000)
-    assert {each.client_addr for each in joins} == {""}
-
-
-@pytest.mark.parametrize(("second_address", "shown_address"), [("host2:7750", OWNED), (OWNED, "")])
-def test_join_shows_address_of_only_silent_owner_to_older_leaders(
-    client_addresses, joins, second_address, shown_address
-):
-    client_addresses.update({2: second_address, 6: OWNED})
-    cluster = EtcdMemberCluster(5)
-    cluster.down |= {2, 3}
-    join(cluster, 6)
-    assert {each.client_addr for each in joins} == {shown_address}
-
-
-def test_caught_up_node_hides_address_of_owner_that_it_cannot_reach(client_addresses, joins, monkeypatch):
-    monkeypatch.setattr(MemberChanges, "_add_to_configuration", lambda *_: None)  # an older leader waits
-    cluster = EtcdMemberCluster()
-    owner = next(node for node in cluster.nodes.values() if node is not cluster.await_leader())
-    client_addresses[4] = owner.config.client_address
-    node = cluster.start(4)
-    cluster.can_reach = lambda *node_ids: set(node_ids) != {node.node_id, owner.node_id}
-    cluster.advance(12_000)
-    assert (joins[0].client_addr, joins[-1].client_addr) == (client_addresses[4], "")
-
-
-def test_node_shows_address_for_as_long_as_it_catches_up(client_addresses, joins, monkeypatch):
-    monkeypatch.setattr(MemberChanges, "_add_to_configuration", lambda *_: None)
-    cluster = EtcdMemberCluster()
-    cluster.down.add(3)
-    client_addresses[4] = OWNED
-    monkeypatch.setattr(LogView, "leader_commit_index", 1_000_000)
-    node = cluster.start(4)
-    cluster.advance(12_000)
-    assert node.consensus._state.core.commit_index
-    assert {each.client_addr for each in joins} == {OWNED}
+def test_client_address_is_read_from_the_field_that_0_11_0_may_use():
+    node = SteppedConsensus()
+    node.win_election()
+    node.receive_from_peer(4, peer.Join(VOTER, MEMBERS[3].raft_addr, "", (), shared_client_addr=OWNED))
+    assert node.handler._discovery._member_changes.joining_nodes[4].member.client_addr == OWNED
 
 
 # ---------------------------------------------------------------- earlier IDs

@@ -29,17 +29,13 @@ class Cluster(SteppedCluster):
         nodes = [SteppedNode(config, n, node_id=n, bootstrap_record=record) for n, config in enumerate(configs, 1)]
         super().__init__(nodes, 1_000)
         self.voter_ids = set(range(1, voter_count + 1))
-        self.cut, self.starved, self.older = set(), set(), set()
+        self.cut, self.starved = set(), set()
         self.first_leader = self.await_leader()
         self.followers = [node for node in nodes[:voter_count] if node is not self.first_leader]
         self.advance(3_000)
 
     def _deliver(self, sender, item):
         receiver, kind = item.header.receiver, type(item.message)
-        if kind is peer.VoterState and sender.node_id in self.older:
-            item = item._replace(message=peer.PingReply(peer.UNKNOWN_TIME))
-        if kind is peer.Ping and sender.node_id in self.older:
-            return
         if (sender.node_id, receiver) not in self.cut and not (kind is peer.AppendEntries and receiver in self.starved):
             super()._deliver(sender, item)
 
@@ -154,17 +150,6 @@ def test_equally_slow_disks_count_and_frozen_disks_do_not():
         assert step < 60 or (cluster.field("spare_voters"), cluster.field("is_replicating")) == ([1] * 3, [True] * 3)
     cluster.advance(20_000)
     assert cluster.field("spare_voters") == [-1] * 3
-
-
-def test_count_is_absent_while_a_voter_runs_an_older_release():
-    cluster = Cluster()
-    cluster.older.add(cluster.first_leader.node_id)
-    cluster.advance(3_000)
-    assert cluster.nodes_with("spare_voters", None) == cluster.followers
-    assert all(node.status()["is_replicating"] for node in cluster.followers)
-    cluster.older.clear()
-    cluster.advance(2_000)
-    assert cluster.field("spare_voters") == [1] * 3
 
 
 def test_node_that_writes_does_not_check_its_disk():

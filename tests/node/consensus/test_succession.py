@@ -4,9 +4,9 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.node.handler import KV, LOG
-from danube_raft.wire import features, local, peer
+from danube_raft.wire import local, peer
 from danube_raft.wire.entry import VOTER, Configuration, Member, pack_configuration
-from tests.support.stepped.scripted_voters import RELEASES, UNREACHABLE_MS, ScriptedVoters, follow, lead
+from tests.support.stepped.scripted_voters import UNREACHABLE_MS, ScriptedVoters, follow, lead
 from tests.support.stepped.stepped_consensus import FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
 
 
@@ -29,11 +29,10 @@ def run_ignoring_transfers(peers, duration_ms):
     return peers.node.handler.report(peers.node.now)["role"]
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_leader_behind_slow_link_transfers_and_logs_the_cause(caplog, release):
+def test_leader_behind_slow_link_transfers_and_logs_the_cause(caplog):
     caplog.set_level("INFO")
-    peers = lead({1: 300, 3: 300}, release=release)
-    assert peers.run(2_500 if release == "current" else 3_000) == peer.TimeoutNow(peer.SLOW_NETWORK)
+    peers = lead({1: 300, 3: 300})
+    assert peers.run(2_500) == peer.TimeoutNow(peer.SLOW_NETWORK)
     peers.node.follow(3, peers.node.term + 1)
     assert "handed over leadership because it was slow: its network delays or loses packets" in caplog.text
 
@@ -88,10 +87,9 @@ def test_paused_leader_does_not_take_its_pending_write_for_a_stalled_disk():
     assert next(filter(None, transfers)) == peer.TimeoutNow(peer.SLOW_CPU)
 
 
-@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("conditions", [{"between_ms": 100}, {"disk_ms": 400}, {"bytes_per_ms": 20_000}], ids=str)
-def test_leader_stays_unless_a_transfer_clearly_helps(conditions, release):
-    assert lead({1: 300, 3: 300}, release=release, **conditions).run(5_000) is None
+def test_leader_stays_unless_a_transfer_clearly_helps(conditions):
+    assert lead({1: 300, 3: 300}, **conditions).run(5_000) is None
 
 
 @pytest.mark.parametrize(("earlier_bytes_per_ms", "is_transferred"), [(100, False), (1_250, True)])
@@ -161,7 +159,7 @@ def test_leader_stays_after_retransmissions_that_delay_no_ping():
         assert peers.run(1_000) is None
 
 
-def lead_five(feature_level):
+def lead_five():
     members = (*MEMBERS, Member(5, VOTER, "127.0.0.1:5", "127.0.0.1:15"))
     recovered = FIRST_ENTRY_ONLY._replace(configurations=((1, pack_configuration(Configuration(members))),))
     node = SteppedConsensus(members=members, recovered=recovered)
@@ -173,7 +171,6 @@ def lead_five(feature_level):
     for voter in (1, 3, 4, 5):
         node.receive_from_peer(voter, peer.AppendReply(True, 2, 0, 0, True))
     node.sent.clear()
-    node.receive(KV, local.Applied(0, feature_level=feature_level))
     return node
 
 
@@ -190,17 +187,11 @@ def test_leader_chooses_the_fast_successor_that_reaches_the_most_voters(node_1, 
         node_id: {"voter_ids": (1, 2, 3, 4, 5), "commit_ms": commit_ms, "best_ms": link_ms, "worst_ms": link_ms}
         for node_id, (commit_ms, link_ms) in ((1, node_1), (3, node_3))
     }
-    peers = ScriptedVoters(lead_five(features.LATENCY_REPORTS), {1: 400, 3: 400}, reply_fields_by_node=replies)
+    peers = ScriptedVoters(lead_five(), {1: 400, 3: 400}, reply_fields_by_node=replies)
     for _ in range(2):  # by the second attempt, the silent voters count as unreachable
         assert peers.run(4_000)
         assert peers.node.handler._state.core.leadership.transfer_target == 3
         run_ignoring_transfers(peers, 1_200)
-
-
-def test_distant_leader_stays_among_nodes_that_send_no_reports():
-    node = lead_five(feature_level=5)
-    assert ScriptedVoters(node, {1: 0, 3: 200, 4: 200, 5: 200}).run(5_000) is None
-    assert node.handler.report(node.now)["role"] == "leader"
 
 
 def test_leader_stays_if_no_voter_reaches_the_silent_follower():
@@ -211,12 +202,8 @@ def test_leader_stays_if_no_voter_reaches_the_silent_follower():
     ("conditions", "is_transferred"),
     [
         ({}, True),
-        ({"release": "0.6.0"}, True),
-        ({"feature_level": 5}, True),
         ({"round_trip_ms": {3: 0}}, True),
         ({"disk_ms": 2_000}, False),
-        ({"disk_ms": 2_000, "release": "0.6.0"}, False),
-        ({"disk_ms": 2_000, "feature_level": 5}, False),
         ({"round_trip_ms": {3: 0}, "between_ms": UNREACHABLE_MS}, False),
     ],
     ids=str,

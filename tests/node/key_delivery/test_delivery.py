@@ -281,36 +281,6 @@ def test_incompatible_tls_settings_exchange_no_key(tmp_path, certificates, sende
     assert keys.result() == ()
 
 
-@pytest.mark.parametrize(
-    ("old_role", "receiver_name", "is_admitted"),
-    [
-        ("sender", "good", True),
-        ("receiver", "intermediate", True),
-        ("receiver", "no purposes", True),
-        ("receiver", "server only", False),
-        ("receiver", "server-only CA", False),
-    ],
-)
-def test_single_session_protocol_needs_both_purposes(
-    tmp_path, certificates, monkeypatch, old_role, receiver_name, is_admitted
-):
-    build_context = channel.build_peer_context
-
-    def build_old_context(config, *, is_listener):
-        context = build_context(config, is_listener=is_listener)
-        if is_listener == (old_role == "receiver"):
-            context.set_alpn_protocols(["danube-raft-key/1"])
-        return context
-
-    monkeypatch.setattr(channel, "build_peer_context", build_old_context)
-    with (
-        waiting_node(tmp_path, certificates[receiver_name]) as (address, keys),
-        sending_node(certificates["good"], address) as key_sender,
-    ):
-        until(lambda: keys.done() or "client authentication" in key_sender.describe_failures(), "the outcome")
-    assert keys.result() == (KEYS if is_admitted else ())
-
-
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_dialer_without_certificate_receives_no_ticket(tmp_path, certificates, caplog, version):
     context = ssl.create_default_context(cafile=certificates["good"]["raft_ca_file"])

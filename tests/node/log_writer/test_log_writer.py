@@ -22,9 +22,7 @@ from danube_raft.wire.local import (
     Chunk,
     ChunkStaged,
     CommitIndex,
-    CompareEntry,
     Durable,
-    EntryCompared,
     GetChain,
     GetOutline,
     InstallPoint,
@@ -444,15 +442,6 @@ def test_snapshot_of_diverged_log_raises_history_conflict(log):
     run_iteration(writer, write(1, entry(1), entry(2), hard_state=HardState(1, 5)))
     with pytest.raises(HistoryConflict, match="entry 2 "):
         run_iteration(writer, StageChunk(2, 1, CHAIN, 1_000, bytes(32), 0, b"data"))
-
-
-def test_compare_entry_reports_only_a_stored_entry_that_differs(log):
-    writer = start_writer(log)
-    run_iteration(writer, write(1, entry(1), entry(2), hard_state=HardState(1, 5)), Purge(1, 0, b""))
-    jobs = [
-        CompareEntry(7, candidate) for candidate in (entry(2), entry(2, payload=b"other"), entry(1, payload=b"other"))
-    ]
-    assert run_iteration(writer, *jobs) == [EntryCompared(7, differs) for differs in (False, True, False)]
 
 
 def stage_request(meta, content, first, last):

@@ -10,7 +10,7 @@ import pytest
 import zmq
 
 from danube_raft.config import FRAME_OVERHEAD_BYTES, Config
-from danube_raft.node.handler import AUTHENTICATOR, PEERS, SetFrameLimit, SetPeers, SetUnchunkedPeers, ToPeer
+from danube_raft.node.handler import AUTHENTICATOR, PEERS, SetPeers, ToPeer
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.node.transport.peers import PeerLinks, PeerPort, bootstrap_endpoints
 from danube_raft.wire import peer
@@ -24,7 +24,6 @@ from tests.support.suite.seeds import series
 
 HEADER = peer.Header(1, 2, 7, 4, 5)
 LOWEST_FRAME_LIMIT = DEFAULT_MAX_REQUEST_BYTES + FRAME_OVERHEAD_BYTES
-MAX_FRAMES_OF_0_5_0 = 3
 
 
 @pytest.fixture
@@ -115,26 +114,17 @@ def test_port_rejects_chunks_without_marker_or_above_the_limit(stack, context, a
     assert counters["peer_frames_refused"] == 3
 
 
-def test_old_peer_gets_one_frame_and_cannot_misread_chunks(stack, context, address):
+def test_large_message_travels_in_chunks(stack, context, address):
     router, links = open_router(stack, context, address), open_links(stack, context, address)
-    message = batch(bytes(peer.MAX_CHUNK_BYTES))
-    send(links, message)
-    assert len(router.recv_multipart()) > MAX_FRAMES_OF_0_5_0
-    links.send([SetUnchunkedPeers(frozenset([HEADER.receiver]))])
-    send(links, message)
-    _, frame = router.recv_multipart()
-    assert peer.unpack(frame) == (HEADER, message)
+    send(links, batch(bytes(peer.MAX_CHUNK_BYTES)))
+    _, marker, *chunks = router.recv_multipart()
+    assert (marker, len(chunks)) == (peer.CHUNKS_MARKER, 2)
 
 
-def test_port_buffers_a_large_frame_only_while_its_limit_is_raised(stack, address, keys):
+def test_port_buffers_no_large_frame(stack, address, keys):
     addresses = [address, address.replace("127.0.0.1", "127.0.0.2")]
     config = Config(raft_listen=",".join(addresses))
-    port = stack.enter_context(bootstrap_endpoints(config, keys))[PEERS]
-    assert not any(can_send_large_frame(each, b"CURVE") for each in addresses)
-    port.send([SetFrameLimit(config.peer_message_limit_bytes)])
-    # On a busy machine, the handshake may time out first.
-    until(lambda: all(can_send_large_frame(each, b"CURVE") for each in addresses), "the port to take large frames")
-    port.send([SetFrameLimit(config.peer_frame_max_bytes)])
+    stack.enter_context(bootstrap_endpoints(config, keys))
     assert not any(can_send_large_frame(each, b"CURVE") for each in addresses)
 
 

@@ -12,15 +12,11 @@ from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import WAIT_S
 
 
-def test_pause_drops_the_connections_of_every_address():
+def test_port_listens_on_every_address():
     (port_number,) = free_ports(1)
     addresses = [("127.0.0.1", port_number), ("127.0.0.2", port_number)]
     config = Config(raft_listen=f"localhost:{port_number},127.0.0.2:{port_number},127.0.0.1:0")
-    with zmq.Context() as context, closing(PeerPort(context, config, Counter())) as port:
-        for _ in range(2):
-            connections = [socket.create_connection(address, WAIT_S) for address in addresses]
-            assert [connection.recv(1) for connection in connections] == [b"\xff", b"\xff"]
-            port.resume(60_000)
-            for connection in connections:
-                with connection, connection.makefile("rb") as stream:
-                    assert len(stream.read()) == 9, "the rest of the greeting's signature, then the end"
+    with zmq.Context() as context, closing(PeerPort(context, config, Counter())):
+        for address in addresses:
+            with socket.create_connection(address, WAIT_S) as connection:
+                assert connection.recv(1) == b"\xff"

@@ -56,7 +56,7 @@ def transfer_leadership(run, node):
 
 @action(8)
 def take_over(run, node):
-    """Campaign against a running leader without its consent, as a follower of 0.7.0 does."""
+    """Campaign against a running leader without its consent, as after a delayed TimeoutNow."""
     term = node.core.term
     if node.core.role == "follower":
         node.core.step(peer.Header(0, node.core.leader_id, node.node_id, term, 0), peer.TimeoutNow(), run.now)

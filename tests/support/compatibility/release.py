@@ -1,4 +1,4 @@
-"""Earlier releases, extracted from git history: their programs and nodes run beside those of this checkout.
+"""Earlier releases, extracted from git history: they write data for this checkout, and the latest runs beside it.
 
 Nothing is installed. The environment variables of a `Release` make Python find its packages first, also in the
 processes that a node starts, which inherit them. A release uses the libraries of the tests.

@@ -43,10 +43,10 @@ PEER: list[peer.Message] = [
     peer.CompareLogReply(6, TERM_STARTS, 10, b"c"),
     peer.ReportRequest((7, 2, 5), "status"),
     peer.ReportReply((7, 2, 5), b"\x81\xa4term\x03"),
-    peer.MeasureLatency(),
-    peer.LatencyReport(3),
+    peer.Unused29(),
+    peer.Unused30(),
     peer.Ping(1_000),
-    peer.PingReply(1_000),
+    peer.Unused32(),
     peer.VoterState(1_000, True, 2, (1, 2, 3), (2, 3), (1, 2, 3)),
 ]
 

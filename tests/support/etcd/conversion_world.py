@@ -310,8 +310,8 @@ class ConversionWorld(BootstrapWorld):
                 assert 2 * len(members) > len(self.hosts), "2, 4: no fenced majority has restored this snapshot"
             else:
                 assert revision == self.acknowledged_revision, "2, 3: an acknowledged write is lost"
-            contents = {other.content for other in self.hosts if other.read_report().is_comparable}
-            assert len(contents) <= 1 or not host.read_report().is_comparable, "7: the databases differ"
+            contents = {other.content for other in self.hosts}
+            assert len(contents) <= 1, "7: the databases differ"
             assert all(other.is_fenced for other in members), "4: a member is not fenced"
             assert len(unpack_configuration(task.configuration).voters) == len(self.hosts), "5: a voter is missing"
             self.cluster_id = cluster_id

@@ -1,14 +1,13 @@
-"""Nodes 1 and 3 of any release, with scripted latencies, around the consensus process of node 2."""
+"""Nodes 1 and 3, with scripted latencies, around the consensus process of node 2."""
 
 from dataclasses import dataclass, field
 
-from danube_raft.node.handler import KV, PEER_SENT_BYTES, ToPeer
-from danube_raft.wire import features, local, peer
+from danube_raft.node.handler import PEER_SENT_BYTES, ToPeer
+from danube_raft.wire import peer
 from tests.support.stepped.stepped_consensus import SteppedConsensus
 
 STEP_MS = 25
 UNREACHABLE_MS = 4_000
-RELEASES = ("current", "0.7.0", "0.6.0")
 VOTER_IDS = (1, 2, 3)
 
 
@@ -27,7 +26,6 @@ class ScriptedVoters:
     lagging_ids: tuple = ()
     lagging_index: int = 1
     bytes_per_ms: int = 0
-    release: str = "current"
     reply_fields: dict = field(default_factory=dict)
     reply_fields_by_node: dict = field(default_factory=dict)
     received: list = field(default_factory=list)
@@ -61,14 +59,9 @@ class ScriptedVoters:
             return peer.HeartbeatReply(
                 0, index, log.term_at(index), True, time_ms=message.time_ms, disk_latency_ms=self.disk_ms
             )
-        if isinstance(message, peer.MeasureLatency):
-            report = peer.LatencyReport(commit_ms, self.disk_ms, 0, (2, 4 - node_id), row, row, row)
-            return peer.LatencyReport(self.between_ms) if self.release == "0.6.0" else report
         if not isinstance(message, peer.Ping) or (message.padding and node_id in self.mtu_ids):
             return None
         state = peer.VoterState(message.state_time_ms, True, self.disk_ms, VOTER_IDS, VOTER_IDS, ())
-        if self.release != "current":
-            return peer.PingReply(message.time_ms) if self.release == "0.6.0" else state
         times = (0, *row) if node_id == 1 else (*row[::-1], 0)
         fields = self.reply_fields | self.reply_fields_by_node.get(node_id, {})
         return state._replace(commit_ms=commit_ms, best_ms=times, worst_ms=times)._replace(**fields)
@@ -82,16 +75,9 @@ class ScriptedVoters:
         return self.node.pop_peer_messages(peer.VoterState)[-1][1]
 
 
-def _make_node(feature_level=features.LATENCY_REPORTS, config=None):
+def lead(round_trip_ms=None, config=None, **conditions):
     node = SteppedConsensus(config=config)
-    node.receive(KV, local.Applied(0, feature_level=feature_level))
-    return node
-
-
-def lead(round_trip_ms=None, feature_level=features.LATENCY_REPORTS, config=None, **conditions):
-    node = _make_node(features.BASE, config)
     node.win_election()
-    node.receive(KV, local.Applied(0, feature_level=feature_level))
     peers = ScriptedVoters(node, **conditions)
     assert peers.run(2_500) is None
     peers.round_trip_ms = round_trip_ms or peers.round_trip_ms
@@ -100,6 +86,6 @@ def lead(round_trip_ms=None, feature_level=features.LATENCY_REPORTS, config=None
 
 
 def follow(config=None, **conditions):
-    node = _make_node(config=config)
+    node = SteppedConsensus(config=config)
     node.follow(1)
     return ScriptedVoters(node, **conditions)

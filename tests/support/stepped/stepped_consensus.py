@@ -4,9 +4,10 @@ import random
 from collections import Counter
 from dataclasses import replace
 
-from danube_raft.config import Config
+from danube_raft.config import NEVER, Config
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.consensus.handler import MAX_APPLY_DELAY_MS, Consensus
+from danube_raft.node.consensus.pings.ping_history import PingHistory
 from danube_raft.node.consensus.snapshots.snapshot_sender import HEARTBEATS_BEFORE_LOSS_CHECK
 from danube_raft.node.handler import KV, LINKS, LOG, PEERS, FromPeer, ToPeer
 from danube_raft.wire import local, peer
@@ -58,7 +59,8 @@ def identify_sender(consensus, header, now):
     """Act as if the sender of `header` had responded to a query at its address."""
     nodes = consensus._known_nodes
     if address := nodes.addresses.get(header.sender):
-        consensus._peer_boots.on_node_info(consensus._state.core, nodes.routes.choose(address), header, now)
+        info = peer.NodeInfo(header.sender, header.cluster_id, address, "", (), True, 0, 0)
+        consensus._peer_boots.on_node_info(consensus._state.core, nodes.routes.choose(address), header, info, now)
 
 
 class SteppedConsensus(SteppedHandler):
@@ -117,7 +119,6 @@ class SteppedConsensus(SteppedHandler):
         if not isinstance(message, peer.AppendEntries | peer.Heartbeat):
             self.receive_raw_from_peer(from_node, message, **header)
             return
-        message = message._replace(boot_nonce=from_node)
         sent_count = len(self.sent)
         self.receive_raw_from_peer(from_node, message, **header)
         for request in self.pop_sent(local.GetOutline):
@@ -164,7 +165,14 @@ class SteppedConsensus(SteppedHandler):
         self.receive_from_peer(3, peer.PreVoteReply(self.term + 1, True))
         self.term += 1
         self.receive_from_peer(3, peer.VoteReply(True))
+        self.forget_pings()
         self.sent.clear()
+
+    def forget_pings(self):
+        """Start the pings afresh, so that those which the test has not answered do not count as lost."""
+        state, pinger = self.handler._state, self.handler._pinger
+        state.pings = {node_id: PingHistory(state.config) for node_id in state.pings}
+        pinger._next_round_at, pinger._round_deadline = self.now + pinger._usual_interval_ms, NEVER
 
     def advance_as_leader(self, ms, match=20):
         """Advance time. Node 1 has the log up to `match`, and replies to heartbeats so that this node stays leader."""
@@ -173,6 +181,11 @@ class SteppedConsensus(SteppedHandler):
             self.now = min(end, self.handler.next_timer())
             self.tick()
             self.receive_from_peer(1, peer.HeartbeatReply(0, match, 2, True))
+
+    @property
+    def election_at(self):
+        """When this follower starts an election."""
+        return self.handler._state.core.next_tick_at()
 
     @property
     def rejected_messages(self):

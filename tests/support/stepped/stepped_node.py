@@ -26,7 +26,6 @@ from danube_raft.node.handler import (
     FromClient,
     FromPeer,
     OpenPort,
-    SetFrameLimit,
     ToPeer,
 )
 from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles
@@ -203,8 +202,7 @@ class SteppedNode:
                     return
                 self.replies.setdefault(envelope, []).extend(unpack_replies(body))
         elif edge == PEERS:
-            if not isinstance(message, SetFrameLimit):
-                self.peer_replies.append(message)
+            self.peer_replies.append(message)
         else:
             self.sent[type(message)] += 1
             self._queues[edge].extend((sender, decoded) for decoded in local.unpack(local.pack(1, [message]))[1])

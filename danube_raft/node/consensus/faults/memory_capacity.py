@@ -7,7 +7,6 @@ the lowest one in heartbeats, and each kv-server rejects growth beyond it (`kv_s
 - The report is a size and not a flag, because a burst of writes can fill a node within one heartbeat interval.
 - A report expires after `REPORT_LIFETIME_MS`. It outlasts an election or a quick restart, but a node that is down does
   not block writes. Neither does a learner.
-- Nodes of 0.3.0 report nothing. As followers, they reject growth because a full leader also sets `low_space`.
 """
 
 from __future__ import annotations

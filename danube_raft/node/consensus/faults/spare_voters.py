@@ -11,7 +11,6 @@ may be too low at any time. It is too high only until a new fault is detected:
 
 - A voter counts only by its own reply to a ping (`pings/`), and only if it has the same voters.
 - During a membership change, the result holds for each set of voters that may still be needed.
-- The count is unknown while a voter runs a release before 0.7.0, which reports no state.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from danube_raft.config import NEVER
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.raft.core import Core
 from danube_raft.raft.quorum import count_spare_voters
-from danube_raft.wire import features, local, peer
+from danube_raft.wire import local, peer
 from danube_raft.wire.status import ConsensusStatus
 
 
@@ -86,7 +85,7 @@ class SpareVoters(Collaborator):
 
     def recent_replies(self, now: int) -> dict[int, peer.VoterState]:
         pings = self._state.pings.items()
-        return {key: each.reply for key, each in pings if each.reply and each.reply.voter_ids and each.is_reached(now)}
+        return {key: each.reply for key, each in pings if each.reply and each.is_reached(now)}
 
     # ---------------------------------------------------------------- the result
 
@@ -109,16 +108,10 @@ class SpareVoters(Collaborator):
 
     def _is_counted_by_leader(self, core: Core, now: int) -> bool:
         """Both ends of a cut link regard the other as missing, so the leader decides which of them does not count."""
-        is_leader_counting = core.leader_id in _voter_ids(core) and not self._has_older_voter(core)
-        if core.role == "leader" or self._node_id not in _voter_ids(core) or not is_leader_counting:
+        if core.role == "leader" or not {self._node_id, core.leader_id} <= set(_voter_ids(core)):
             return True
         reply = self.recent_replies(now).get(core.leader_id)
         return reply is not None and (self._node_id in reply.counted_ids or not reply.counted_ids)
-
-    def _has_older_voter(self, core: Core) -> bool:
-        replies = [each.reply for node_id, each in self._state.pings.items() if node_id in _voter_ids(core)]
-        is_level_low = self._state.feature_level < features.LATENCY_REPORTS
-        return any(is_level_low or (reply and not reply.voter_ids) for reply in replies)
 
     def report(self, core: Core, now: int) -> ConsensusStatus:
         voter_sets = _voter_sets(core)
@@ -126,9 +119,6 @@ class SpareVoters(Collaborator):
             "voters": len(core.configuration.voters),
             "is_replicating": self._is_healthy(core, now) and self._is_counted_by_leader(core, now),
         }
-        if core.leader_id and self._has_older_voter(core):
-            return status
-
         groups = self._healthy_groups(core, now)
         best_group = self._best_group(core, groups)
         status["spare_voters"] = count_spare_voters(voter_sets, best_group)

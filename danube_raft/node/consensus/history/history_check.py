@@ -11,8 +11,6 @@ the conditions.
   report the conflict after the follower has exited. An outline is computed in memory if possible (`log_hashes.py`), so
   that a stalled disk does not delay the check. Otherwise it comes from the log-writer.
 - In the meantime the follower replies to heartbeats without acknowledging entries, and defers the other messages.
-- A leader of release 0.3.0 or older sends no nonce and no outline. The follower then rejects an AppendEntries, so that
-  the leader resends an entry that both logs should share, and compares that entry with its own.
 """
 
 from __future__ import annotations
@@ -61,7 +59,7 @@ class HistoryCheck(Collaborator):
         process_deferred: Callable[[Core, peer.Header, peer.Message, int], None],
         on_check_restart: Callable[[], None],
     ) -> None:
-        self.local_messages = {local.Outline: self._on_outline, local.EntryCompared: self._on_entry_compared}
+        self.local_messages = {local.Outline: self._on_outline}
         self.member_messages = {peer.CompareLogReply: self._on_reply}
         self._state = state
         self._process_deferred_message = process_deferred
@@ -70,9 +68,6 @@ class HistoryCheck(Collaborator):
         self._term = 0
         self._leader_id = 0
         self._leader_nonce = 0
-        """The leader's nonce in its heartbeats and entries. It is 0 up to 0.3.0."""
-        self._header_nonce = 0
-        """The leader's nonce in the header of all its messages. It is 0 up to 0.5.0, unlike `_leader_nonce`."""
         self._leader_contact_at = 0
         self._has_passed = False
         self._deferred_messages: deque[tuple[peer.Header, peer.Message]] = deque(maxlen=MAX_DEFERRED_MESSAGES)
@@ -84,9 +79,6 @@ class HistoryCheck(Collaborator):
         self._is_awaiting_log_writer = False
         """Whether the log-writer has yet to respond to the current request."""
 
-        self._last_append_entries: peer.AppendEntries | None = None
-        """The newest deferred AppendEntries, unless this node has rejected it."""
-        self._compared_entry_index = 0
         self.is_due = False
         """Whether `tick` has work to do."""
 
@@ -96,15 +88,11 @@ class HistoryCheck(Collaborator):
         """Return True if the core may process this message. Otherwise keep contact, and defer the message."""
         if header.term < core.term:
             return True  # the core only replies with the newer term
-        if message.boot_nonce != self._leader_nonce or not self._is_from_current_leader(header, now):
-            self._restart_check(header, message.boot_nonce)
+        if not self._is_from_current_leader(header, now):
+            self._restart_check(header)
         self._leader_contact_at = now
         self._state.leader_commit_index = message.commit_index
-
-        # With an old leader, a log without entries has nothing to compare.
-        is_old_leader = not message.boot_nonce
-        if self._has_passed or (is_old_leader and core.log.last_index == core.log.purged_index):
-            self._has_passed = True
+        if self._has_passed:
             return True
 
         if core.role == "leader" and header.term == core.term:
@@ -115,19 +103,13 @@ class HistoryCheck(Collaborator):
             )
         core.follow_unverified(header, message, now)
         if isinstance(message, peer.AppendEntries):
-            self._last_append_entries = message
             self._deferred_messages.append((header, message))
         self.is_due = True
         return False
 
     def admit_snapshot(self, header: peer.Header, now: int) -> bool:
         """Return True if a snapshot chunk with this header may be processed."""
-        if not self._is_from_current_leader(header, now):
-            return False
-        # An old leader sends a snapshot if it has purged the entries to compare. The log-writer compares its chain.
-        if not self._leader_nonce:
-            self._has_passed = True
-        return self._has_passed
+        return self._is_from_current_leader(header, now) and self._has_passed
 
     def admit_read_index(self, header: peer.Header, message: peer.ForwardReadReply, now: int) -> bool:
         """Return True if this read index may be used. Otherwise defer or drop it."""
@@ -141,21 +123,19 @@ class HistoryCheck(Collaborator):
         return (
             header.term == self._term
             and header.sender == self._leader_id
-            and header.boot_nonce == self._header_nonce
+            and header.boot_nonce == self._leader_nonce
             and now - self._leader_contact_at <= self._state.config.election_min_ms
         )
 
-    def _restart_check(self, header: peer.Header, leader_nonce: int) -> None:
+    def _restart_check(self, header: peer.Header) -> None:
         self._term = header.term
         self._leader_id = header.sender
-        self._leader_nonce = leader_nonce
-        self._header_nonce = header.boot_nonce
+        self._leader_nonce = header.boot_nonce
 
         self._has_passed = False
         self._is_awaiting_log_writer = False
         self._deferred_messages.clear()
         self._compare_log_request = None
-        self._last_append_entries = None
         self._retry_at = 0
         self._request_id += 1
         self._state.leader_term_starts = b""
@@ -167,26 +147,20 @@ class HistoryCheck(Collaborator):
     def tick(self, core: Core, now: int) -> None:
         """Start the check, or retry its request.
 
-        The caller takes the core's output before the call, because the check reads the log through the log-writer, and
-        again after it, because the check may pass and process the deferred messages.
+        The caller takes the core's output before the call, because the check reads the log through the log-writer.
         """
         self.is_due = False
         if not self._is_check_pending(core) or self._is_awaiting_log_writer or core.log.is_installing_snapshot:
             return
-        if not self._leader_nonce:
-            self._compare_with_legacy_leader(core, now)
-        elif self._compare_log_request is None:
+        if self._compare_log_request is None:
             self._request_log_outline(core, core.log.last_index, now)
         elif now >= self._retry_at:
             self._send_request(self._compare_log_request, now)
 
     def _mark_check_passed(self, core: Core, now: int) -> None:
         self._has_passed = True
-        self._last_append_entries = None
         while self._deferred_messages:
             self._process_deferred_message(core, *self._deferred_messages.popleft(), now)
-
-    # ---------------------------------------------------------------- comparing outlines
 
     def _request_log_outline(self, core: Core, index: int, now: int) -> None:
         self._compare_log_request = None
@@ -236,62 +210,6 @@ class HistoryCheck(Collaborator):
             self._state.leader_term_starts = reply.term_starts
             self._mark_check_passed(core, now)
         return True
-
-    # ---------------------------------------------------------------- comparing an entry with an old leader
-
-    def _compare_with_legacy_leader(self, core: Core, now: int) -> None:
-        append_entries = self._last_append_entries
-        if append_entries is None:
-            return
-
-        shared_entries = [
-            entry
-            for entry in append_entries.entries
-            if entry.index > core.log.purged_index and core.log.term_at(entry.index) == entry.term
-        ]
-        index = core.log.find_conflict_by_term(append_entries.prev_index, append_entries.prev_term)
-
-        if shared_entries:
-            self._is_awaiting_log_writer = True
-            self._compared_entry_index = shared_entries[-1].index
-            self._state.outbox.append((LOG, local.CompareEntry(self._request_id, shared_entries[-1])))
-        elif index > core.log.purged_index:
-            self._request_entry_resend(core, index, now)
-        else:
-            self._finish_check_or_request_resend(core, core.log.purged_index, now)
-
-    def _on_entry_compared(self, result: local.EntryCompared, now: int) -> None:
-        """Evaluate the comparison of an old leader's entry with the local entry. Raises HistoryConflict."""
-        if result.id != self._request_id:
-            return
-        self._is_awaiting_log_writer = False
-        if result.differs:
-            raise HistoryConflict.at(self._compared_entry_index, self._leader_id)
-        core = self._state.require_core()
-        if self._is_check_pending(core):
-            self._finish_check_or_request_resend(core, self._compared_entry_index, now)
-
-    def _finish_check_or_request_resend(self, core: Core, matching_index: int, now: int) -> None:
-        """Pass the check, unless later entries have the leader's own term. The leader must have all of those."""
-        if matching_index < core.log.last_index and core.log.term_at(core.log.last_index) == core.term:
-            self._request_entry_resend(core, core.log.last_index, now)
-        else:
-            self._mark_check_passed(core, now)
-
-    def _request_entry_resend(self, core: Core, index: int, now: int) -> None:
-        """Reject the last AppendEntries, so that the leader resends its entries from `index` on."""
-        if self._last_append_entries is not None and now >= self._retry_at:
-            # The reply is not counted, so the leader does not conclude that this node has lost entries.
-            rejection = peer.AppendReply(
-                success=False,
-                match_index=self._last_append_entries.prev_index,
-                hint_index=index - 1,
-                hint_term=core.log.term_at(index - 1) or 0,
-                counted=False,
-            )
-            self._state.send(self._leader_id, rejection)
-            self._last_append_entries = None
-            self._retry_at = now + self._state.config.heartbeat_ms
 
 
 class HistoryResponder(Collaborator):

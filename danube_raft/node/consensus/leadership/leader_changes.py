@@ -6,8 +6,7 @@ A follower can only see that its leader went silent, closed its connection or tr
 reason, such as a slow disk, a pause or unreachable peers, is in the leader's own line. `danube-raft doctor` merges the
 lines of all nodes.
 
-`doctor` decides by the codes of each line, and displays the node's name in place of "this node". Its releases up to
-0.6.0 match the phrases in `cli/diagnostics/legacy_texts.py` instead, so the lines keep those phrases.
+`doctor` decides by the codes of each line, and displays the node's name in place of "this node".
 """
 
 from __future__ import annotations
@@ -108,14 +107,6 @@ class LeaderChanges(Collaborator):
         """Record that this leader has started a leadership transfer."""
         self._last_leader_transfer = _LeaderChangeCause(now, f"it handed over leadership {reason}", PLANNED_TRANSFER)
 
-    def _record_takeover(self, successor_id: int, now: int) -> None:
-        """Record that a follower of 0.7.0 has started an election, because the leader is too slow for a quorum."""
-        successor = self._nodes.describe_node(successor_id)
-        leader = "it" if self._leader_id == self._node_id else self._nodes.describe_node(self._leader_id)
-        self._last_leader_transfer = _LeaderChangeCause(
-            now, f"{leader} was replaced by {successor} because it was slow: writes did not reach a quorum in time"
-        )
-
     def _on_election_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:  # noqa: ARG002
         """Record an election message. Messages of an election that is already decided are ignored."""
         starts_transfer = isinstance(message, peer.TimeoutNow) and header.term == self._term
@@ -123,9 +114,7 @@ class LeaderChanges(Collaborator):
         if not (starts_transfer or continues_transfer):
             return
 
-        if isinstance(message, peer.RequestVote) and message.is_takeover:
-            self._record_takeover(header.sender, now)
-        elif self._leader_id != self._node_id:
+        if self._leader_id != self._node_id:
             reason = _SLOW_LEADER_REASONS.get(message.cause, "") if isinstance(message, peer.TimeoutNow) else ""
             self._last_leader_transfer = _LeaderChangeCause(
                 now,

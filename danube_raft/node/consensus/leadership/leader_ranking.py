@@ -174,9 +174,6 @@ class LeaderRanking:
         if self._is_clearly_slower(self.rival_commit_ms[rival_id], self.leader_commit_ms):
             # Better links do not make up for a disk that slows all writes.
             return False
-        if not self._states[rival_id].worst_ms:
-            # A voter of 0.6.0 reports no links, and unknown links must not count as fast.
-            return False
 
         gained_ids, lost_ids = self._compare_service(rival_id)
         if not gained_ids and not lost_ids:

@@ -156,7 +156,7 @@ class Observer:
         # Only the other end notices if its large packets are lost.
         inbound_ms = 0
         if reply is not None:
-            inbound_ms = dict(zip(reply.voter_ids, reply.best_ms, strict=False)).get(self._node_id, 0)
+            inbound_ms = dict(zip(reply.voter_ids, reply.best_ms, strict=True)).get(self._node_id, 0)
 
         return max(ping_ms, silent_ms, inbound_ms)
 

@@ -22,7 +22,7 @@ class ReportedLinks:
         """The links that have recently had a retransmission or a pause. A link that is always slow is steady."""
 
         for node_id, state in states.items():
-            for other_id, best_ms, worst_ms in zip(state.voter_ids, state.best_ms, state.worst_ms, strict=False):
+            for other_id, best_ms, worst_ms in zip(state.voter_ids, state.best_ms, state.worst_ms, strict=True):
                 is_unsteady = worst_ms > best_ms + MIN_GAIN_MS
                 for end, other_end in ((node_id, other_id), (other_id, node_id)):
                     row = self.worst_ms.setdefault(end, {})

@@ -13,8 +13,6 @@ response refutes the claim permanently.
   election timeout for that evidence.
 - The leader stores a refutation in the membership history, where it survives the restart of any node. The record is
   no membership change: operators do not see it, and it is dropped when its node becomes a member.
-- A leader up to 0.9.0 removes every member with the address once they are all silent. A joining node therefore shows
-  it the address only while its own evidence supports the claim (`OwnAddressClaim`).
 """
 
 from __future__ import annotations
@@ -22,20 +20,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from danube_raft.config import NEVER, is_same_address
+from danube_raft.config import is_same_address
 from danube_raft.node.client_addresses import find_by_client_address
 from danube_raft.node.consensus.collaborator import ConsensusState
 from danube_raft.node.consensus.peers.address_queries import AddressQueries
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes
-from danube_raft.raft.core import Core
 from danube_raft.wire import peer
 from danube_raft.wire.entry import LEAVING, Configuration, Member, MemberChangeRecord
 
 MAX_CLAIMS = 64
 MAX_STORED_REFUTATIONS = 8
 """As many as nodes may catch up concurrently. More would displace the membership changes from the history."""
-MAX_SHOWN_ELECTION_TIMEOUTS = 10
-"""How many of the shortest election timeouts a node shows its claim to older leaders, once it has caught up."""
 REFUTED = "refuted"
 """The action of a stored refutation. It is stored in the history and read back: never reword it."""
 
@@ -142,36 +137,16 @@ class OwnAddressClaim:
 
     def __init__(self, state: ConsensusState, nodes: KnownNodes, queries: AddressQueries) -> None:
         self._identity = state.identity
-        self._max_shown_ms = MAX_SHOWN_ELECTION_TIMEOUTS * state.config.election_min_ms
         self._claims = AddressClaims(state, nodes, queries)
-        self._expires_at = NEVER
         # With a cluster key, no leader replaces an owner, and a refutation would let a plain `members add` pass.
         self._keeps_owner = not state.config.join and state.boot.keys is None
 
-    def build_join(self, core: Core, configurations: Sequence[Configuration], join: peer.Join, now: int) -> peer.Join:
+    def build_join(self, configurations: Sequence[Configuration], join: peer.Join, now: int) -> peer.Join:
         """Add the evidence to a Join. The leader may have any of these configurations."""
-        owner_lists = [find_owners(configuration.members, join.client_addr) for configuration in configurations]
-        owners = [owner for owner_list in owner_lists for owner in owner_list]
+        owners = [owner for each in configurations for owner in find_owners(each.members, join.client_addr)]
         if all(is_same_address(owner.raft_addr, join.raft_addr) for owner in owners):
             return join
 
         self._claims.examine(owners, self._identity.node_id, join, now)
         has_owner_responded = self._claims.is_refuted(self._identity.node_id)
-        join = join._replace(has_owner_responded=has_owner_responded, keeps_owner=self._keeps_owner)
-
-        # A leader that keeps a caught-up node waiting hears from an owner that this node cannot reach.
-        is_caught_up = 0 < core.log.leader_commit_index <= core.commit_index
-        if is_caught_up:
-            self._expires_at = min(self._expires_at, now + self._max_shown_ms)
-
-        if self._should_show(owner_lists, join, now):
-            return join
-        return join._replace(client_addr="", shared_client_addr=join.client_addr)
-
-    def _should_show(self, owner_lists: Sequence[Sequence[Member]], join: peer.Join, now: int) -> bool:
-        """Whether a leader up to 0.9.0 would remove no member that this node may not replace."""
-        if join.needs_reservation or any(len(owner_list) > 1 for owner_list in owner_lists):
-            return False
-        if self._identity.boot_epoch > 1:
-            return False  # the owner may have responded to an earlier boot
-        return now < self._expires_at and not join.has_owner_responded
+        return join._replace(has_owner_responded=has_owner_responded, keeps_owner=self._keeps_owner)

@@ -54,7 +54,7 @@ from danube_raft.node.handler import PEERS, SUPERVISOR, FromPeer, NotRaftPort
 from danube_raft.node.siblings import gives_way, is_blocked_by, is_mutual_seed, list_awaited_seeds, may_have_removed
 from danube_raft.node.transport.origin_tag import compute_origin_tag
 from danube_raft.raft.core import Core
-from danube_raft.wire import features, peer
+from danube_raft.wire import peer
 from danube_raft.wire.entry import (
     LEARNER,
     MAX_MEMBER_HISTORY,
@@ -157,7 +157,6 @@ class Discovery(Collaborator):
         self._address_claim = OwnAddressClaim(self._state, self._nodes, self._queries)
         self._has_reported_missing_reservation = False
         self._is_connectable = is_address(self._address)
-        self._has_sent_join = False
         policy = self._config.access_policy
         self._follows_peer_urls = policy.trusts_stored_peer_urls and has_peer_url(own_row.peer_urls, self._address)
 
@@ -200,8 +199,7 @@ class Discovery(Collaborator):
 
     def _updated_address(self, core: Core) -> str:
         """Return the address to which `etcdctl member update` has assigned this node; empty if it need not move."""
-        may_move = not self._has_sent_join or self._state.feature_level >= features.MOVES_WITHOUT_RESTART
-        if not (self._follows_peer_urls and may_move):
+        if not self._follows_peer_urls:
             return ""
         peer_urls = self._latest_configuration(core).peer_urls(self._identity.node_id)
         address = first_peer_address(peer_urls)
@@ -271,7 +269,6 @@ class Discovery(Collaborator):
         if is_listed and self._follows_peer_urls and not core.leader_id:
             return  # the address may have been updated while this node was offline
 
-        self._has_sent_join = True
         if core.role == "leader":
             self._member_changes.on_join(core, self._identity.node_id, self._join_message, now)
         for node_id, address in self._nodes.addresses.items():
@@ -283,13 +280,12 @@ class Discovery(Collaborator):
 
     def _non_member_join(self, core: Core, now: int) -> peer.Join:
         configurations = (self._nodes.configuration, self._latest_configuration(core))
-        return self._address_claim.build_join(core, configurations, self._join_message, now)
+        return self._address_claim.build_join(configurations, self._join_message, now)
 
     def _should_publish(self, configuration: Configuration, own_member: Member) -> bool:
         """Whether this node's name or URLs differ from its row. A node with a full disk would never see the change."""
         return (
             not self._boot.read_only
-            and etcd_members.can_store_rows(configuration, self._state.feature_level)
             and etcd_members.rows_after_publication(configuration, own_member, self._join_message)
             != configuration.etcd_members
         )
@@ -378,7 +374,7 @@ class Discovery(Collaborator):
             is_boot_query = info.nonce == self._state.boot_nonce
             if is_boot_query:
                 self._copy_check.on_boot_identified(core, dialed_address, header, info)
-            self._boots.on_node_info(core, dialed_address, header, now)
+            self._boots.on_node_info(core, dialed_address, header, info, now)
             if info.nonce == REPLACEMENT_QUERY_NONCE:
                 return
 

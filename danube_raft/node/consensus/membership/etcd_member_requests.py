@@ -14,12 +14,11 @@ from dataclasses import dataclass
 
 from danube_raft.config import Config, is_address, normalize_addresses
 from danube_raft.config.peer_urls import peer_url_address, peer_url_addresses
-from danube_raft.errors import InvalidArgument, MemberExists, MemberNotFound, MembersChanging, NoLeader, Rejected
+from danube_raft.errors import InvalidArgument, MemberExists, MemberNotFound, MembersChanging, Rejected
 from danube_raft.node.consensus.collaborator import ConsensusState
 from danube_raft.node.consensus.membership import etcd_members
 from danube_raft.node.consensus.membership.member_changes import (
     CHANGE_IN_PROGRESS_MESSAGE,
-    LEADER_NOT_READY_MESSAGE,
     MemberChanges,
 )
 from danube_raft.node.consensus.peers.address_queries import AddressQueries
@@ -73,8 +72,6 @@ class EtcdMemberRequests:
 
     def serve(self, core: Core, op: ChangeEtcdMembersOp, now: int) -> MemberChangeProgress | ChangeMembersOp:
         """Return the progress of a change of the table, or the native request that changes the Raft member."""
-        if not etcd_members.can_store_rows(core.configuration, self._state.feature_level):
-            raise NoLeader(LEADER_NOT_READY_MESSAGE)
         if core.membership.is_changing and op.action != "transfer":
             # The newest configuration may still be lost, so no result may depend on it.
             if not op.is_repeat:

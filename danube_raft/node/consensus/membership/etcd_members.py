@@ -11,7 +11,6 @@ Invariants:
   member.
 - A member ID stays listed until an admin removes it, whatever happens to the member's disk or address.
 - A node that joins because of a reservation becomes a member only in the entry that consumes the reservation.
-- If the table is not empty, every member supports `features.ETCD_MEMBERS`, because an older leader would drop it.
 
 A node's settings determine its name and its client URLs. As in etcd, they determine its peer URLs only initially.
 `member_changes.py` and `etcd_member_requests.py` decide when the table changes.
@@ -23,17 +22,11 @@ from collections.abc import Sequence
 
 from danube_raft.config import normalize_address, normalize_addresses
 from danube_raft.config.peer_urls import find_reservation, has_peer_url, peer_url_addresses
-from danube_raft.wire import features
 from danube_raft.wire.entry import LEARNER, LEAVING, Configuration, EtcdMember, Member
 from danube_raft.wire.peer import Join
 from danube_raft.wire.status import EtcdMemberStatus
 
 Rows = tuple[EtcdMember, ...]
-
-
-def can_store_rows(configuration: Configuration, feature_level: int) -> bool:
-    """Whether every member preserves the table. `feature_level` may lag, because it comes from the state machine."""
-    return feature_level >= features.ETCD_MEMBERS or bool(configuration.etcd_members)
 
 
 def member_row(configuration: Configuration, node_id: int) -> EtcdMember:

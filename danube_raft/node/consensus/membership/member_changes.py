@@ -38,7 +38,7 @@ from danube_raft.node.handler import FromPeer
 from danube_raft.raft.core import Core
 from danube_raft.raft.output import Rejection
 from danube_raft.raft.transfer import TRANSFERRING
-from danube_raft.wire import features, peer
+from danube_raft.wire import peer
 from danube_raft.wire.entry import (
     LEARNER,
     MAX_MEMBER_HISTORY,
@@ -231,8 +231,6 @@ class MemberChanges(Collaborator):
             return
         self._catch_up_check_at = now + CATCH_UP_CHECK_INTERVAL_MS
         required_level = self._state.feature_level
-        if core.configuration.etcd_members:
-            required_level = max(required_level, features.ETCD_MEMBERS)
 
         for node_id, node in list(self.joining_nodes.items()):
             is_member = core.membership.has_member(node_id)
@@ -335,9 +333,7 @@ class MemberChanges(Collaborator):
         elif new_member.node_id in self.invited_learner_ids:
             new_member = new_member._replace(kind=LEARNER)
 
-        rows = None
-        if etcd_members.can_store_rows(core.configuration, self._state.feature_level):
-            rows = etcd_members.rows_after_join(core.configuration, new_member.node_id, node.join, replaced_members)
+        rows = etcd_members.rows_after_join(core.configuration, new_member.node_id, node.join, replaced_members)
         members = tuple([member for member in core.configuration.members if member not in replaced_members])
 
         reason = f"in place of node {replaced_members[0].node_id}" if replaced_members else "it joined"
@@ -377,9 +373,7 @@ class MemberChanges(Collaborator):
         """Store the addresses, the name and the URLs that a member has reported."""
         configuration = core.configuration
         new_member = old_member._replace(raft_addr=join.raft_addr, client_addr=join.client_addr)
-        rows = configuration.etcd_members
-        if etcd_members.can_store_rows(configuration, self._state.feature_level):
-            rows = etcd_members.rows_after_publication(configuration, old_member, join)
+        rows = etcd_members.rows_after_publication(configuration, old_member, join)
         if (new_member, rows) == (old_member, configuration.etcd_members) or core.membership.is_changing:
             return
 

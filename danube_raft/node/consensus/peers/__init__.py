@@ -1,1 +1,1 @@
-"""The other nodes: their addresses, their identities and what their releases support."""
+"""The other nodes: their addresses and their identities."""

@@ -9,8 +9,6 @@ is always first-hand: another boot responds under this node's ID, or under an ID
   the original only if it has a leader.
 - Copies behind a partition may have elected a leader and stored their own addresses. A leader that has moved therefore
   queries the silent members, and heeds those that have no record of the move. Once it exits, the others are leaderless.
-- The links open only after the first check, because releases up to 0.5.0 give an ID to the highest boot epoch. The
-  check ends with any reply, with a member's message, or after the longest election timeout.
 """
 
 from __future__ import annotations
@@ -36,7 +34,6 @@ class CopyCheck(Collaborator):
         self._own_ids = (state.identity.node_id, *state.boot.replaces)
         self._nodes = nodes
         self._queries = queries
-        self._open_links_at = NEVER
         self._next_query_at = NEVER
         self._reported_addresses: dict[int, str] = {}
         """By member: the address that it lists for this node, if this node lists another."""
@@ -45,11 +42,6 @@ class CopyCheck(Collaborator):
         nodes = self._nodes
         stored_address = self._own_address(nodes.configuration)
         has_peers = any(member.node_id not in self._own_ids for member in nodes.configuration.members)
-        if not nodes.are_links_open:
-            self._open_links_at = min(self._open_links_at, now + self._state.config.election_max_ms)
-            may_be_copy = has_peers and stored_address and core.log.last_index
-            if not may_be_copy or nodes.admitted_boots or now >= self._open_links_at:
-                nodes.open_links()
 
         addresses: set[str] = set()
         if has_peers and not core.leader_id:
@@ -66,8 +58,7 @@ class CopyCheck(Collaborator):
                 self._queries.identify_boot(address)
 
     def next_timer(self, core: Core) -> int:  # noqa: ARG002
-        open_links_at = NEVER if self._nodes.are_links_open else self._open_links_at
-        return min(self._next_query_at, open_links_at)
+        return self._next_query_at
 
     def on_member_info(self, core: Core, info: peer.NodeInfo) -> None:
         """Query the address that a member lists for this node, if this node lists another."""
@@ -97,8 +88,6 @@ class CopyCheck(Collaborator):
             has_precedence = is_stored_address and not core.leader_id
         if is_duplicate and has_precedence:
             raise DataDirCopied.of(header.sender, address)
-        if is_stored_address:
-            self._nodes.open_links()
 
     def _own_address(self, configuration: Configuration) -> str:
         """Return the address that a configuration lists for this node; empty if there is none to connect to."""

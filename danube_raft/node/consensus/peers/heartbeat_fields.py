@@ -1,4 +1,4 @@
-"""The fields of heartbeats that are not Raft's: disk space, memory, receipts, purges and support for chunks."""
+"""The fields of heartbeats that are not Raft's: disk space, memory, receipts and purges."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from danube_raft.config import Config
 from danube_raft.raft.core import Core
-from danube_raft.raft.piggyback import HeartbeatOrReply, Piggyback
+from danube_raft.raft.piggyback import Piggyback
 from danube_raft.wire.peer import Heartbeat, HeartbeatReply
 
 
@@ -53,29 +53,25 @@ class HeartbeatFields(Piggyback):
                 low_space_ids += (peer_id,)
         self._low_space_ids = low_space_ids
 
-        must_lead_with_low_space = core.low_space and not core.leadership.may_have_successor
         return heartbeat._replace(
-            low_space=must_lead_with_low_space or memory.is_full,
+            low_space=core.low_space and not core.leadership.may_have_successor,
             memory_capacity_bytes=memory.capacity_bytes,
             memory_node_id=memory.node_id,
             is_memory_full=memory.is_full,
             low_space_node_ids=self._low_space_ids,
-            supports_chunks=True,
             received_index=self.received_index,
             purged_index=core.log.purged_index,
         )
 
     def exchange(self, heartbeat: Heartbeat, reply: HeartbeatReply) -> HeartbeatReply:
+        # A leader of 0.11.0 also sets `low_space` if its memory is full.
         self._leader_low_space = heartbeat.low_space and not heartbeat.is_memory_full
         self._low_space_ids = heartbeat.low_space_node_ids
         self.leader_purged_index = heartbeat.purged_index
         memory = (heartbeat.memory_capacity_bytes, heartbeat.memory_node_id, heartbeat.is_memory_full)
         if memory != self.cluster_memory:
             self.cluster_memory = ClusterMemory(*memory)
-        return reply._replace(memory_capacity_bytes=self.memory_capacity_bytes, supports_chunks=True)
-
-    def fill_for_outsider(self, message: HeartbeatOrReply) -> HeartbeatOrReply:
-        return message._replace(supports_chunks=True)
+        return reply._replace(memory_capacity_bytes=self.memory_capacity_bytes)
 
     def forget_leader(self) -> None:
         self._leader_low_space = False
@@ -92,7 +88,4 @@ class HeartbeatFields(Piggyback):
         node_ids = set(self._low_space_ids if core.leader_id else ()) - {self._node_id}
         if core.low_space:
             node_ids.add(self._node_id)
-        # A leader of 0.4.0 sends no list.
-        if self.leader_low_space:
-            node_ids.add(core.leader_id)
         return sorted(node_ids)

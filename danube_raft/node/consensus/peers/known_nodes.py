@@ -6,6 +6,8 @@
 - With a cluster key, a message is accepted only over a connection authenticated with its sender's node key, which the
   configuration records.
 - A message is accepted only from the boot that responds at its sender's address (`peer_boots.py`).
+- A node whose release is too old gets no link, and its messages are rejected. Neither node can then lead the other,
+  so old nodes that have a quorum continue, and their feature level stays.
 - A member may move to an address other than the one in the configuration. The leader and leaderless nodes use it at
   once. A follower waits for the configuration, unless its leader is the member that has moved.
 - A node that was offline for a long time learns the current members from the first node that responds
@@ -26,6 +28,7 @@ from danube_raft.config import NEVER, is_same_address, normalize_address
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.peers.routes import Routes
 from danube_raft.node.handler import LINKS, FromPeer, SetPeers
+from danube_raft.node.readiness import too_old_reason
 from danube_raft.raft.core import Core
 from danube_raft.raft.membership import ConfigurationEntry
 from danube_raft.wire import peer
@@ -38,9 +41,7 @@ MAX_TERM_INCREASE = 1 << 32
 """No election advances the term this far. Adopting a term near the limit would prevent all further elections."""
 
 
-_ONE_WAY_MESSAGES = frozenset(
-    (peer.RequestPreVote, peer.RequestVote, peer.ReportRequest, peer.MeasureLatency, peer.Ping, peer.LatencyReport)
-)
+_ONE_WAY_MESSAGES = frozenset((peer.RequestPreVote, peer.RequestVote, peer.ReportRequest, peer.Ping))
 """These messages do not show two-way contact, because a member that receives nothing keeps sending them."""
 
 
@@ -97,7 +98,8 @@ class KnownNodes(Collaborator):
         self._last_two_way_contact_at: dict[int, int] = {}
         self.admitted_boots: dict[int, tuple[int, int]] = {}
         """By node ID: the epoch and nonce of the boot whose messages are accepted, until the address changes."""
-        self.are_links_open = False
+        self.too_old_ids: set[int] = set()
+        """The nodes that have last responded with a release before 0.11.0."""
 
     # ---------------------------------------------------------------- identities and addresses
 
@@ -191,11 +193,15 @@ class KnownNodes(Collaborator):
             self._joining_members = joining_members
             self._have_peers_changed = True
 
-    def open_links(self) -> None:
-        """Allow connections to the other nodes (`copy_check.py`)."""
-        if not self.are_links_open:
-            self._have_peers_changed = True
-            self.are_links_open = True
+    def record_release(self, node_id: int, *, is_too_old: bool) -> None:
+        """Record whether the node that has responded at the address of `node_id` is too old."""
+        if is_too_old == (node_id in self.too_old_ids):
+            return
+        self.too_old_ids ^= {node_id}
+        self._have_peers_changed = True
+        if is_too_old:
+            self.admitted_boots.pop(node_id, None)
+            log.error("%s", too_old_reason(self.describe_node(node_id)).text)
 
     def update_links(self, core: Core, now: int) -> None:
         """Send the peers to the links if any address has changed."""
@@ -233,8 +239,12 @@ class KnownNodes(Collaborator):
         self._rebuild_addresses(expired_ids, now)
 
         self.routes.update(self.addresses.values(), newest_configurations, committed_configuration)
-        link_addresses = {node_id: self.routes.choose(address) for node_id, address in self.addresses.items()}
-        if self.are_links_open and link_addresses != self._link_addresses:
+        link_addresses = {
+            node_id: self.routes.choose(address)
+            for node_id, address in self.addresses.items()
+            if node_id not in self.too_old_ids
+        }
+        if link_addresses != self._link_addresses:
             self._link_addresses = link_addresses
             self._outbox.append((LINKS, SetPeers(tuple(link_addresses.items()))))
 
@@ -261,6 +271,7 @@ class KnownNodes(Collaborator):
         # A boot is admitted only for the address at which it has responded.
         for node_id, _ in self.addresses.items() - addresses.items():
             self.admitted_boots.pop(node_id, None)
+        self.too_old_ids.intersection_update(addresses)
         self.addresses = addresses
 
     def next_timer(self, core: Core) -> int:  # noqa: ARG002
@@ -399,11 +410,14 @@ class KnownNodes(Collaborator):
         # Followers exchange no messages, so only a leader or a leaderless node can detect unresponsive members.
         is_following_leader = core.leader_id not in (0, self._identity.node_id)
         is_leader = core.leader_id == self._identity.node_id
-        return {
+        status: ConsensusStatus = {
             "missing": "" if is_following_leader else self.describe_silent_members(now, is_leader=is_leader),
             "lost": "" if is_following_leader else self.describe_data_loss(),
             "members": self.member_statuses(core, now),
         }
+        if self.too_old_ids:
+            status["too_old"] = " and ".join(map(self.describe_node, sorted(self.too_old_ids)))
+        return status
 
     def member_statuses(self, core: Core, now: int) -> list[MemberStatus]:
         """One row per member, for `status` and `members`."""
@@ -450,7 +464,7 @@ class LeaderlessLogger(Collaborator):
         return self._next_warning_at
 
     def run_housekeeping(self, core: Core, now: int) -> None:
-        if core.leader_id:
+        if core.leader_id or self._nodes.too_old_ids:
             self._next_warning_at = NEVER
             self._nodes.remote_leader_id = 0
         elif self._next_warning_at == NEVER:

@@ -97,6 +97,9 @@ class PeerBoots(Collaborator):
         if not self.is_responder(header):
             self._inquire(header, now).deferred_messages.append(incoming)
             return False
+        if node_id in self._nodes.too_old_ids:
+            self._state.counters["peer_messages_refused"] += 1
+            return False
 
         boot = self._responders[node_id]
         latest_boot = self._latest_boots.get(node_id, _PeerBoot())
@@ -140,7 +143,7 @@ class PeerBoots(Collaborator):
         if self._is_known_node(header) and not self.is_responder(header):
             self._inquire(header, now)
 
-    def on_node_info(self, core: Core, dialed_address: str, header: peer.Header, now: int) -> None:
+    def on_node_info(self, core: Core, dialed_address: str, header: peer.Header, info: peer.NodeInfo, now: int) -> None:
         """Record which boot has responded at an address."""
         node_id = header.sender
         nodes = self._nodes
@@ -152,6 +155,7 @@ class PeerBoots(Collaborator):
         if is_same_address(dialed_address, nodes.routes.choose(address)):
             boot = _PeerBoot(header.boot_epoch, header.boot_nonce, address)
             self._responders[node_id] = boot
+            nodes.record_release(node_id, is_too_old=info.is_too_old)
             if inquiry := self._inquiries.pop(node_id, None):
                 self._finish_inquiry(inquiry, boot, now)
         elif (

@@ -7,7 +7,7 @@ recovery of one of them that has a lower `recovery_ms`. `node recover` prints ex
 - A trial restore or a staging copy never stops a node. It lists no cluster (`cli/commands/recovery_seeds.py`), and it
   does not have a member's address. Either is enough. Nothing that it sends unrequested counts.
 - Wrong clocks never stop both clusters, because `recovery_ms` is fixed, and higher than in every listed cluster.
-  Release 0.8.0 omits or erases it, so 0 orders nothing, and the list takes precedence.
+  A configuration stored by 0.8.0 lacks it, so 0 orders nothing, and the list takes precedence.
 - The exit changes no data. The node stays down until an operator deletes one file (`storage/data_dir.py`), so the old
   cluster can return after a mistaken recovery.
 

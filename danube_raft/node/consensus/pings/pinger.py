@@ -16,12 +16,11 @@ from danube_raft.config import NEVER
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.faults.spare_voters import SpareVoters
 from danube_raft.node.consensus.pings.commit_latency import commit_latency_ms
-from danube_raft.node.consensus.pings.older_releases import OlderReleases
 from danube_raft.node.consensus.pings.ping_history import LinkTimes, PingHistory
 from danube_raft.node.consensus.wait_tracker import WaitTracker
 from danube_raft.node.histogram import Histogram
 from danube_raft.raft.core import Core
-from danube_raft.wire import features, local, peer
+from danube_raft.wire import local, peer
 from danube_raft.wire.entry import Configuration
 from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
@@ -45,8 +44,7 @@ class Pinger(Collaborator):
 
     def __post_init__(self) -> None:
         state = self._state
-        self._older_releases = OlderReleases(state, self._on_ping, self._on_reply, self._speed_up)
-        self.member_messages = self._older_releases.handlers
+        self.member_messages = {peer.Ping: self._on_ping, peer.VoterState: self._on_reply}
         self.observed_raft_messages = {peer.HeartbeatReply: self._on_heartbeat_reply}
         self._node_id = state.identity.node_id
         self._uncommitted_entries = WaitTracker()
@@ -152,8 +150,7 @@ class Pinger(Collaborator):
         for node_id in pinged_ids:
             is_padded = state.pings[node_id].start_ping(due_at, padding_interval_ms)
             padding = peer.PADDING if is_padded else b""
-            ping = peer.Ping(peer.UNKNOWN_TIME, padding, due_at, self._is_urgent)
-            self._older_releases.send_ping(core, node_id, ping, self.build_reply, now)
+            state.send(node_id, peer.Ping(peer.UNKNOWN_TIME, padding, due_at, self._is_urgent))
         self._is_urgent = False
 
         latencies_ms = [reply.disk_latency_ms for reply in self._spare_voters.recent_replies(now).values()]
@@ -164,23 +161,20 @@ class Pinger(Collaborator):
     def _find_round_trip_ms(self, core: Core) -> int:
         voter_ids = core.configuration.voters
         histories = [history for node_id, history in self._state.pings.items() if node_id in voter_ids]
-        if any(history.reply and not history.reply.has_short_queue for history in histories):
-            # This node's window must aim as high as that voter's, or it would get no share of a saturated link.
-            return local.UNKNOWN_ROUND_TRIP_MS
         round_trips_ms = [min(history.response_ms) for history in histories if history.response_ms]
         return max(round_trips_ms, default=local.UNKNOWN_ROUND_TRIP_MS if histories else 0)
 
     def _pinged_ids(self, core: Core) -> list[int]:
         voter_ids = {*core.configuration.voters, *core.configuration.outgoing}
-        is_supported = self._state.feature_level >= features.LATENCY_REPORTS
         # A leader that is being removed is no member, but the voters depend on it until the change is committed.
         is_member = core.membership.has_member(self._node_id) or core.role == "leader"
-        return [node_id for node_id in self._state.pings if node_id in voter_ids and is_supported and is_member]
+        return [node_id for node_id in self._state.pings if node_id in voter_ids and is_member]
 
-    def _on_ping(self, core: Core, sender: int, ping: peer.Ping, now: int) -> None:
+    def _on_ping(self, core: Core, header: peer.Header, ping: peer.Ping, now: int) -> bool:
         if ping.is_urgent:
             self._speed_up(now)
-        self._state.send(sender, self.build_reply(core, ping.state_time_ms, now))
+        self._state.send(header.sender, self.build_reply(core, ping.state_time_ms, now))
+        return True
 
     def build_reply(self, core: Core, ping_time_ms: int, now: int) -> peer.VoterState:
         reply = self._spare_voters.build_reply(core, ping_time_ms, now)
@@ -201,7 +195,6 @@ class Pinger(Collaborator):
             disk_wait_ms=core.disk.pending_ms(now),
             write_wait_ms=self.write_wait_ms(core, now),
             backoff_ms=self._state.successor_backoff_ms,
-            has_short_queue=True,
         )
 
     def _estimate_commit_ms(self, core: Core, link_ms: dict[int, int], now: int) -> int:
@@ -223,15 +216,18 @@ class Pinger(Collaborator):
         self._uncommitted_entries.complete(core.commit_index, now)
         return max(self._uncommitted_entries.age_ms(now), self._forwarded_batches.age_ms(now))
 
-    def _on_reply(self, core: Core, sender: int, reply: peer.VoterState, now: int) -> None:
-        history = self._state.pings.get(sender)
+    def _on_reply(self, core: Core, header: peer.Header, reply: peer.VoterState, now: int) -> bool:
+        if reply.commit_ms < 0 or not len(reply.voter_ids) == len(reply.best_ms) == len(reply.worst_ms):
+            return False
+        history = self._state.pings.get(header.sender)
         if history is None or reply.time_ms > now:
-            return
+            return True
         history.record_reply(reply, now)
         if history.has_lost_padding:
             self._schedule_round(self._last_round_at + 1, now)
-        if sender == core.leader_id:
+        if header.sender == core.leader_id:
             self._state.successor_backoff_ms = reply.backoff_ms
+        return True
 
     def _on_heartbeat_reply(self, core: Core, header: peer.Header, reply: peer.HeartbeatReply, now: int) -> None:
         round_trip_ms = 0
@@ -239,9 +235,7 @@ class Pinger(Collaborator):
             round_trip_ms = max(0, core.cluster_time(now) - reply.time_ms)
             self._heartbeat_round_trips.observe(round_trip_ms * 1_000_000)
 
-        if header.sender in core.membership.voters:
-            self._older_releases.on_heartbeat_reply(core, header.sender, now - round_trip_ms, now)
-        elif header.sender in self._state.pings:
+        if header.sender in self._state.pings and header.sender not in core.membership.voters:
             # A learner gets no pings.
             self._state.pings[header.sender].response_ms.appendleft(round_trip_ms)
 
