@@ -106,7 +106,7 @@ class MemberChangeProgress(TypedDict):
 
 
 MemberAnswer = MemberChangeProgress
-"""The name that releases up to 0.3.0 used. Applications may annotate their `progress` callbacks with it."""
+"""An alias that the API reference lists."""
 
 
 # ---------------------------------------------------------------- status
