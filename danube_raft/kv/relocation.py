@@ -14,7 +14,8 @@ revision or ID of the old cluster for one of the new cluster:
   write that came after this state is applied by the new cluster as a new write.
 - Per-node state, such as batch origins and alarms, is dropped, because proposals of the old nodes can never reach the
   new cluster. The caller provides the new configuration.
-- The feature level rises to this release's, because the new cluster has no other member, unless the level is held.
+- The feature level rises to this release's, because the new cluster has no other member. A held level rises only to
+  the lowest that accepts writes.
 
 The index and term are preserved, so the new cluster's log continues after the last applied entry.
 """
@@ -28,9 +29,9 @@ from danube_raft.kv.history import History
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import Record
 from danube_raft.kv.recovery_jump import FALLBACK_INCREMENT, RecoveryJump
-from danube_raft.kv.reserved import is_feature_level_pinned
+from danube_raft.kv.reserved import count_blocking_keys
 from danube_raft.wire import features
-from danube_raft.wire.arguments import COUNTERS_PREFIX
+from danube_raft.wire.arguments import COUNTERS_PREFIX, HOLD_FEATURE_LEVEL_KEY
 from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.limits import BACKUP_LEASE_ID, MAX_INTEGER
 from danube_raft.wire.records import KEY, VALUE
@@ -57,8 +58,9 @@ def relocate(machine: Machine, configuration: bytes, jump: RecoveryJump) -> None
     if backup_lease is not None and not backup_lease.keys and not backup_lease.owner:
         machine.leases.drop(backup_lease)
 
-    if not is_feature_level_pinned(machine.history, machine.feature_level):
-        machine.upgrade_feature_level(limits.FEATURE_LEVEL)
+    if not count_blocking_keys(machine.history, machine.feature_level):
+        is_held = HOLD_FEATURE_LEVEL_KEY in machine.history.records
+        machine.upgrade_feature_level(features.MIN_FEATURE_LEVEL if is_held else limits.FEATURE_LEVEL)
     _advance_unused_ids(machine, jump)
 
     machine.configuration = configuration

@@ -27,7 +27,6 @@ from danube_raft.wire import features
 from danube_raft.wire.arguments import (
     COUNTER_MARKER_KEYS_PREFIX,
     COUNTERS_PREFIX,
-    HOLD_FEATURE_LEVEL_KEY,
     LEGACY_USERS_PREFIX,
     RESERVED_PREFIXES,
     USERS_PREFIX,
@@ -116,7 +115,7 @@ class ReservedKeys:
         """Create this level's records in one revision. Raises InvalidArgument if other keys occupy their prefixes."""
         if old_reserved_keys is self:
             return
-        if count_reserved_prefix_keys(history):
+        if count_blocking_keys(history, features.BASE):
             raise InvalidArgument(details=RESERVED_KEY)
 
         new_values = {
@@ -140,8 +139,8 @@ def may_be_reserved(key: bytes) -> bool:
 def client_view(history: History, record: Record, pending_keys: Container[object] = ()) -> Record:
     """The record as clients see it: the mark of a counter has a JSON value.
 
-    The value is replaced on reading, because the marks in stored histories and on nodes of release 0.2.0 cannot be
-    changed. `pending_keys` are the keys that the reading transaction has written so far."""
+    The value is replaced on reading, because the marks in stored histories cannot be changed.
+    `pending_keys` are the keys that the reading transaction has written so far."""
     key = record[KEY]
     if record[VALUE] != b"" or not isinstance(key, str) or not key.startswith(COUNTER_MARKER_KEYS_PREFIX):
         return record
@@ -150,15 +149,11 @@ def client_view(history: History, record: Record, pending_keys: Container[object
     return (key, b"{}", *record[CREATE_REVISION:]) if is_mark else record
 
 
-def count_reserved_prefix_keys(history: History) -> int:
-    """Count the keys under the prefixes that feature level 2 reserves. At level 1, any such key blocks the upgrade."""
+def count_blocking_keys(history: History, level: int) -> int:
+    """Count the keys that keep a cluster at its level: at level 1, those under the prefixes that level 2 reserves."""
+    if level >= features.RESERVED_KEYS:
+        return 0
     return sum([history.count(*prefix_range(prefix)) for prefix in RESERVED_PREFIXES])
-
-
-def is_feature_level_pinned(history: History, level: int) -> bool:
-    """Whether keys keep the cluster at its feature level `level`."""
-    has_blocking_keys = level < features.RESERVED_KEYS and count_reserved_prefix_keys(history) > 0
-    return has_blocking_keys or HOLD_FEATURE_LEVEL_KEY in history.records
 
 
 def _clip_range_to_prefix(prefix: str, start: AnyKey, end: AnyKey | None) -> tuple[AnyKey, AnyKey]:

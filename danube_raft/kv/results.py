@@ -21,8 +21,6 @@ from danube_raft.wire.cluster_operations import RejectOp
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.key_operations import DeletePrefixOp
 from danube_raft.wire.limits import (
-    LEVEL_2_MAX_READ_BYTES,
-    LEVEL_2_MAX_READ_RECORDS,
     MAX_INTEGER,
     MAX_READ_BYTES,
     MAX_READ_RECORDS,
@@ -56,9 +54,8 @@ MAX_DETAILS_KEY_BYTES = 128
 """How much of the key follows LEASED_KEY. It is small, because the size of the state does not count details."""
 
 READ_LIMIT_MESSAGE = (
-    f"a transaction may visit at most {MAX_READ_RECORDS} records and return at most {MAX_READ_BYTES} bytes "
-    f"({LEVEL_2_MAX_READ_RECORDS} and {LEVEL_2_MAX_READ_BYTES} below feature level 3): read less, or read outside the "
-    "transaction"
+    f"a transaction may visit at most {MAX_READ_RECORDS} records and return at most {MAX_READ_BYTES} bytes: "
+    "read less, or read outside the transaction"
 )
 LEASE_DENIED_MESSAGE = (
     "the lease has a key that the user may not access: renewing a lease, revoking it and attaching a key need write "

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Annotated, Any, NamedTuple
 
-from danube_raft.wire import arguments, features, permissions
+from danube_raft.wire import arguments, permissions
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import (
     ADMIN,
@@ -111,7 +111,7 @@ class AlarmResult(NamedTuple):
     changed: bool
 
 
-class AlarmOp(AdminWrite[AlarmResult], name="alarm", feature_level=features.ALARMS, needs_space=False):
+class AlarmOp(AdminWrite[AlarmResult], name="alarm", needs_space=False):
     """Activate or disarm an alarm.
 
     Result: whether the alarm has changed. `nospace` blocks writes that need space, and `corrupt` blocks all writes of
@@ -165,13 +165,13 @@ class QuotaSetResult(NamedTuple):
     state_bytes: int
 
 
-class QuotaSetOp(AdminWrite[QuotaSetResult], name="quota_set", feature_level=features.STORED_QUOTA, needs_space=False):
+class QuotaSetOp(AdminWrite[QuotaSetResult], name="quota_set", needs_space=False):
     """Change the store's quota. Result: previous quota and size of the store, in bytes."""
 
     quota_bytes: QuotaArg
 
 
-class QuotaInitOp(InternalWrite[EmptyResult], name="quota_init", feature_level=features.STORED_QUOTA):
+class QuotaInitOp(InternalWrite[EmptyResult], name="quota_init"):
     """Store the sending node's setting `quota_bytes`, unless the cluster has stored a quota. Result: nothing."""
 
     quota_bytes: QuotaArg
@@ -232,7 +232,7 @@ TOO_MANY_RESERVATIONS = "re-configuration failed due to not enough started membe
 
 
 class ChangeEtcdMembersOp(_AdminRequest[ChangeMembersResult], name="change_etcd_members"):
-    """Start or continue a change of the members that etcd's clients see, from feature level 4.
+    """Start or continue a change of the members that etcd's clients see.
 
     Result: as for change_members. `add` reserves `member_id` for the node at `peer_urls`. Repeat the request until it
     is done, with `is_repeat` once it may have had an effect.
@@ -378,7 +378,7 @@ class ConfirmFeatureLevelOp(InternalWrite[EmptyResult], name="confirm_feature_le
 class RejectOp(InternalWrite[EmptyResult], name="reject", requires=permissions.ANY_WRITER):
     """Take the place of a write that exceeds a node's `max_request_bytes` or `max_txn_ops`, under the write's serial.
 
-    It needs `features.LARGE_REQUESTS`, as the write does. Result: always an error.
+    Result: always an error.
     """
 
     limit: PositiveArg

@@ -62,7 +62,7 @@ MAX_SENDER_BYTES: Final = 1_024
 PUBLIC_KEY_CHARS: Final = 40
 """Length of a Z85-encoded public key."""
 ANONYMOUS: Final = "~"
-"""Replaces the public key, from feature level 3 on, for an anonymous client of the etcd port.
+"""Replaces the public key for an anonymous client of the etcd port.
 
 Such a client is unrestricted unless authentication is enabled.
 """
@@ -79,14 +79,16 @@ _PERMANENT_KEY_ARGUMENTS = {PutOp.declaration.name: 0, CompareAndSwapOp.declarat
 """What replaces an OMITTED argument below `features.LEASE_PROTECTION`, because older replicas require the argument."""
 
 
-def to_authenticated_command(request: client.Request, public_key: str, feature_level: int = features.BASE) -> Command:
+def to_authenticated_command(
+    request: client.Request, public_key: str, feature_level: int = features.MIN_FEATURE_LEVEL
+) -> Command:
     """Convert a validated request that was sent with the user access key `public_key` to a command."""
     command = to_command(request, feature_level)
     client_id = request[client.CLIENT_ID] if command[SERIAL] else None
     return command[NAME], (public_key, client_id or NO_SESSION), *command[SERIAL:]
 
 
-def to_command(request: client.Request, feature_level: int = features.BASE) -> Command:
+def to_command(request: client.Request, feature_level: int = features.MIN_FEATURE_LEVEL) -> Command:
     """Convert a validated request to a command. A missing low water means that all lower serials have completed."""
     name = request[client.OP]
     arguments = request[client.ARGS :]
@@ -104,7 +106,7 @@ def to_command(request: client.Request, feature_level: int = features.BASE) -> C
         return (name, NO_SESSION, 0, 0) + arguments  # noqa: RUF005 -- twice as fast as unpacking
 
     min_revision = request[client.MIN_REVISION]
-    if min_revision is None or feature_level < features.EXPIRED_SESSIONS:
+    if min_revision is None:
         return (name, client_id, serial, serial if low_water is None else low_water) + arguments  # noqa: RUF005
     return (name, client_id, serial, (low_water, min_revision[client.MIN_REVISION_NUMBER])) + arguments  # noqa: RUF005
 

@@ -36,7 +36,7 @@ from typing import (
     dataclass_transform,
 )
 
-from danube_raft.wire import arguments, features, permissions
+from danube_raft.wire import arguments, permissions
 from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.codec import WireArray, as_named_tuple, new_tuple
 from danube_raft.wire.permissions import RequiredPermissions
@@ -85,8 +85,6 @@ class DeclarationOptions(TypedDict, total=False):
     kind: str
     requires: RequiredPermissions
     """The required permissions, if they do not depend on the arguments. Otherwise override `required_permissions`."""
-    feature_level: int
-    """The feature of `features.py` that a client write needs, if it was added at level 3 or later."""
     added_arguments: int
     """The number of trailing arguments that the operation's first release lacks. Their defaults are not sent."""
     is_repeatable: bool
@@ -104,7 +102,6 @@ class Declaration:
         self.operation_type = operation_type
         self.name = name
         self.kind = options["kind"]
-        self.feature_level = options.get("feature_level", features.BASE)
         self.added_arguments = options.get("added_arguments", 0)
         self.is_repeatable = options.get("is_repeatable", False)
         self.needs_space = options.get("needs_space", True)

@@ -6,12 +6,17 @@ snapshot waits until all members support it. Code asks for a feature by name:
     if machine.feature_level >= features.STORED_QUOTA:
 
 A released level never changes. A new command, argument, limit or rule of apply gets a row at the open level, which is
-`FEATURE_LEVEL` in `kv/limits.py`. If clients can request it, `feature_gate.py` must reject it until then.
+`FEATURE_LEVEL` in `kv/limits.py`. If clients can request it, the kv-server must reject it until then.
+
+Features up to `MIN_FEATURE_LEVEL` concern only apply and snapshots, which replay what earlier releases have stored.
 """
 
 from __future__ import annotations
 
 from typing import Final
+
+MIN_FEATURE_LEVEL: Final = 9
+"""The lowest level at which a cluster accepts writes, and the lowest that a peer must support."""
 
 # Release 0.1.0.
 BASE: Final = 1

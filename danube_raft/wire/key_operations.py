@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Annotated, NamedTuple, TypeAlias
 
-from danube_raft.wire import arguments, features, permissions
+from danube_raft.wire import arguments, permissions
 from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import (
@@ -168,7 +168,7 @@ class AdvanceCounterResult(NamedTuple):
     last_id: int
 
 
-class AdvanceCounterOp(_CounterOp[AdvanceCounterResult], name="advance_counter", feature_level=features.COUNTER_JUMPS):
+class AdvanceCounterOp(_CounterOp[AdvanceCounterResult], name="advance_counter"):
     """Skip the IDs of a counter up to `last_id`. Result: value of the counter, which never decreases."""
 
     last_id: Annotated[int, arguments.check_advanced_id]

@@ -6,7 +6,6 @@ that concern only nodes are in `kv/limits.py`.
 The settings `max_request_bytes` and `max_txn_ops` may differ between members:
 
 - They decide only what a node admits. Every node replicates and applies whatever fits the ceilings here.
-- Below `features.LARGE_REQUESTS`, no node admits more than the defaults (`feature_gate.py`).
 - Every node admits a native request that fits the defaults, so that clients need not query its limits. Only the etcd
   port can have lower limits.
 - The rejection of a write with a serial goes through the log, so it holds for all attempts (`admission.py`).
@@ -45,11 +44,8 @@ MAX_LEASES_PER_COMMAND = 1_000
 MAX_TXN_STEPS = 100_000
 """Conditions of a transaction, and steps in each of its branches. The ceiling of the setting `max_txn_ops`."""
 DEFAULT_MAX_TXN_STEPS = 128
-"""The default of that setting, and the ceiling below `features.LARGE_REQUESTS`."""
 MAX_NESTED_TXN_STEPS = 200_000
 """Steps in a branch, including the conditions and steps of its nested transactions."""
-LEVEL_4_MAX_NESTED_TXN_STEPS = 10_000
-"""That limit below `features.LARGE_REQUESTS`."""
 MAX_TXN_DEPTH = 40
 """The nesting depth of transactions."""
 MAX_READ_RECORDS = 100_000
@@ -61,8 +57,6 @@ Every replica does this work while other writes wait.
 READ_RECORDS_PER_TXN_STEP = 4
 READ_BYTES_PER_TXN_STEP = 1 << 10
 """From `features.LARGE_REQUESTS` on, each step after the first `DEFAULT_MAX_TXN_STEPS` adds this to both limits."""
-LEVEL_2_MAX_NESTED_TXN_STEPS = 128
-LEVEL_2_MAX_TXN_DEPTH = 10
 LEVEL_2_MAX_READ_RECORDS = 1_000
 LEVEL_2_MAX_READ_BYTES = 1 << 20
 """The limits of the same names below `features.LARGE_TRANSACTIONS`."""
@@ -81,7 +75,6 @@ MIN_WATCH_IDLE_TIMEOUT_MS = 30_000
 MAX_REQUEST_BYTES = 32 << 20
 """The ceiling of the setting `max_request_bytes`."""
 DEFAULT_MAX_REQUEST_BYTES = 1_572_864
-"""The default of that setting, and the ceiling below `features.LARGE_REQUESTS`."""
 MAX_COMMAND_BYTES = 48 << 20
 """The largest write in the log. A transaction from the etcd port grows when it is translated."""
 

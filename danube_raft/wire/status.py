@@ -261,7 +261,7 @@ class KvStatus(_SharedStatus, total=False):
     feature_level: Annotated[int, GAUGE, "Current feature level of the cluster."]
     """It determines the requests that the cluster supports."""
     level_awaits: str
-    """In a new cluster, the members that have yet to report their feature level; empty otherwise."""
+    """What the node needs for the level to rise, such as members that have yet to report theirs; usually empty."""
     full: bool
     """Whether the store has reached its quota."""
     low_memory: Annotated[

@@ -130,7 +130,7 @@ def short_condition(*, field: str, key: str | bytes, expected: bytes | int) -> W
 def long_condition(
     *, field: str, relation: str, key: str | bytes, end: str | bytes | None, expected: bytes | int
 ) -> WireCondition:
-    """Build a condition in its second form, which needs feature level 2."""
+    """Build a condition in its second form."""
     return field, relation, key, end, expected
 
 

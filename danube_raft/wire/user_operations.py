@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, NamedTuple, TypeAlias
 
-from danube_raft.wire import arguments, features, permissions
+from danube_raft.wire import arguments, permissions
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import ADMIN, READ, AdminWrite, BoolArg, EmptyResult, Operation, RemovedResult
 from danube_raft.wire.permissions import RequiredPermissions
@@ -28,7 +28,7 @@ class UserRecordResult(NamedTuple):
 class UserSetOp(AdminWrite[UserRecordResult], name="user_set", needs_space=False, added_arguments=1):
     """Create a user, or replace its paths and flags.
 
-    Result: mod_revision of the user's record. The argument `snapshot` needs feature level 4.
+    Result: mod_revision of the user's record.
     """
 
     name: UserNameArg
@@ -65,7 +65,7 @@ class UserCopiesResult(NamedTuple):
     changed_count: int
 
 
-class UserCopiesOp(AdminWrite[UserCopiesResult], name="user_copies", feature_level=features.OPTIONAL_USER_COPIES):
+class UserCopiesOp(AdminWrite[UserCopiesResult], name="user_copies"):
     """Turn the copies of user records off, or below feature level 10 on.
 
     Result: number of copies of user records that were created or deleted under `/users/`.
@@ -77,7 +77,7 @@ class UserCopiesOp(AdminWrite[UserCopiesResult], name="user_copies", feature_lev
 # ---------------------------------------------------------------- accounts and roles
 
 
-class AccountOp(AdminWrite[EmptyResult], feature_level=features.ACCOUNTS, needs_space=False):
+class AccountOp(AdminWrite[EmptyResult], needs_space=False):
     """A write that changes only the accounts and roles (`kv/accounts.py`)."""
 
 

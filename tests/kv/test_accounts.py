@@ -10,11 +10,10 @@ from danube_raft.kv.accounts import Permission
 from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS, key_of_user, password_credential_id
-from danube_raft.wire import feature_gate
 from danube_raft.wire.byte_key import to_key
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.permissions import READ, for_range
-from tests.support.kv.kv_driver import Driver, dump, request
+from tests.support.kv.kv_driver import Driver, dump
 from tests.support.kv.kv_snapshots import encode_snapshot
 
 HASH, SECRET = b"$2a$10$the-hash", b"s" * 32
@@ -241,12 +240,6 @@ def test_user_with_write_paths_can_use_own_leases_at_feature_level_3():
     store.execute("put", "/other2", b"", False, store.execute("lease_grant", 10_000)[0])
     assert [row[0] for row in store.result_for(APP_KEY, "lease_list")[2][0]] == [lease]
     assert status(store, APP_KEY, "lease_revoke", lease) == 0
-
-
-@pytest.mark.parametrize("command", [("user_create", "a", None, SECRET), ("auth_disable",), ("user_remove", "a b")])
-def test_accounts_need_feature_level_3(command):
-    with pytest.raises(errors.ProtocolVersion):
-        feature_gate.check_write(request(*command), 2)
 
 
 @pytest.mark.parametrize("copy", ["snapshot", "reallocation"])

@@ -12,9 +12,9 @@ from danube_raft.kv.results import BEHIND_HORIZON, error_message
 from danube_raft.kv.snapshot import encode
 from danube_raft.wire import codec, features
 from danube_raft.wire.client import STATUS_OK
-from danube_raft.wire.commands import to_command, unpack_batch
+from danube_raft.wire.commands import unpack_batch
 from danube_raft.wire.records import VERSION
-from tests.support.kv.kv_driver import Driver, dump, request
+from tests.support.kv.kv_driver import Driver, dump
 from tests.support.suite.seeds import series
 
 CLUSTER_ID = 9
@@ -130,11 +130,6 @@ def test_write_with_current_revision_passes_the_horizon(forgetful_store):
 @pytest.mark.parametrize("header", [{"seen": None}, {"low_water": None}])
 def test_write_of_simple_client_passes_the_horizon(forgetful_store, header):
     assert _put(forgetful_store, 2, **header) == STATUS_OK
-
-
-def test_command_carries_no_revision_below_level_7():
-    put = request("put", "/a", b"", client_id=1, serial=2, low_water=2, min_revision=(CLUSTER_ID, 5))
-    assert to_command(put, 6)[:4] == ("put", 1, 2, 2)
 
 
 @pytest.mark.parametrize("low_water", [(), (1,), (1, None), ("1", 1), ((1, 1), 1), (1, 1, 1)])

@@ -9,7 +9,7 @@ from danube_raft.kv import limits, transaction, work
 from danube_raft.kv.recovery_jump import RecoveryJump
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
-from danube_raft.wire import codec, feature_gate
+from danube_raft.wire import codec
 from danube_raft.wire.limits import MAX_KEY_BYTES, MAX_LEASE_ID
 from danube_raft.wire.transactions import TxnOp
 from tests.support.kv.kv_driver import NODE, Driver, request
@@ -27,43 +27,6 @@ def store_with_keys(count, level=3):
 
 def nested_txn(depth):
     return ("txn", (), (nested_txn(depth - 1),)) if depth else ("get", "/a")
-
-
-@pytest.mark.parametrize(
-    "command",
-    [
-        ("alarm", 1, "nospace", True),
-        ("compact", 5, True),
-        ("lease_grant", 5, 2**63),
-        ("put", "/a", b"", False, MAX_LEASE_ID),
-        ("lease_keep_alive", (1, 2**63)),
-        ("txn", (("lease", "/a", 2**63),), ()),
-        ("txn", (), (nested_txn(11),)),
-        ("txn", (), (), (("txn", (), (("get", "/a"),) * 3),) * 33),
-        ("txn", (("version", "=", LONGEST_KEY, LONGEST_KEY + "\0", 1),), ()),
-        ("txn", (), (("txn", (), (("delete_range", LONGEST_KEY + "\0"),)),)),
-        ("txn", (), (("range", "", 1, False, "a", LONGEST_KEY + "\0"),)),
-        ("txn", (), (("range", "", 1, False, None, None, 5, "key", False, 0, None, 0, None, True, False),)),
-    ],
-    ids=lambda command: command[0],
-)
-def test_level_3_commands_are_rejected_at_level_2(command):
-    with pytest.raises(errors.ProtocolVersion, match="needs feature level 3"):
-        feature_gate.check_write(request(*command), 2)
-
-
-@pytest.mark.parametrize(
-    "command",
-    [
-        ("compact", 5),
-        ("lease_grant", 5, 2**63 - 1),
-        ("txn", (), (nested_txn(10),)),
-        ("txn", (), (("delete_range", "a", LONGEST_KEY),)),
-    ],
-    ids=lambda command: command[0],
-)
-def test_level_2_commands_are_accepted_at_feature_level_2(command):
-    assert feature_gate.check_write(request(*command), 2) is None
 
 
 @pytest.mark.parametrize(

@@ -13,12 +13,12 @@ from danube_raft.kv.recovery_jump import RecoveryJump
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import key_of_user
-from danube_raft.wire import feature_gate
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
+from danube_raft.wire.features import MIN_FEATURE_LEVEL
 from danube_raft.wire.records import LEASE, VALUE
 from tests.support.compatibility.release import load_release
 from tests.support.kv import seeded_log
-from tests.support.kv.kv_driver import Driver, dump, request
+from tests.support.kv.kv_driver import Driver, dump
 from tests.support.kv.kv_snapshots import encode_snapshot
 from tests.support.kv.payloads import payload
 from tests.support.stepped.stepped_kv import batch, machine_after, members
@@ -130,7 +130,7 @@ def test_denied_keep_alive_renews_none_of_its_leases():
 
 
 def test_feature_level_confirmation_is_pending_until_member_acks_or_leaves():
-    machine = machine_after(members(1, 1, 2, 3), batch(2, payload("raise_feature_level", 4)))
+    machine = machine_after(members(1, 1, 2, 3), batch(2, payload("raise_feature_level", 4)), feature_level=1)
     machine.apply(batch(3, payload("confirm_feature_level"), (2, 1, 1)))
     assert machine.unconfirmed_members == restore([encode_snapshot(machine)]).unconfirmed_members == {1, 3}
     machine.apply(members(4, 1, 2, 4))
@@ -140,27 +140,24 @@ def test_feature_level_confirmation_is_pending_until_member_acks_or_leaves():
 @pytest.mark.parametrize("level", [1, 2, 3])
 def test_raising_feature_level_to_4_needs_confirmation_from_every_member(level):
     rises = (batch(index, payload("raise_feature_level", new_level)) for index, new_level in ((2, level), (3, 4)))
-    assert machine_after(members(1, 1, 2), *rises).unconfirmed_members == {1, 2}
+    assert machine_after(members(1, 1, 2), *rises, feature_level=1).unconfirmed_members == {1, 2}
 
 
 @pytest.mark.parametrize("level", [1, 2, 3])
 @pytest.mark.parametrize("is_held", [False, True])
-def test_recovery_raises_feature_level_to_latest_unless_pinned(level, is_held):
+def test_recovery_raises_feature_level_to_latest_or_if_held_to_lowest(level, is_held):
     key = HOLD_FEATURE_LEVEL_KEY if is_held else "/a"
     writes = ("user_set", "app", (), ("/a",)), ("raise_feature_level", level), ("put", key, b"1")
-    machine = machine_after(members(1, 1, 2), *(batch(index, payload(*write)) for index, write in enumerate(writes, 2)))
+    machine = machine_after(
+        members(1, 1, 2), *(batch(index, payload(*write)) for index, write in enumerate(writes, 2)), feature_level=1
+    )
     relocate(machine, members(1, 9).payload, RecoveryJump())
     recovered = restore([encode_snapshot(machine)])
-    assert recovered.feature_level == (level if is_held else limits.FEATURE_LEVEL)
+    assert recovered.feature_level == (MIN_FEATURE_LEVEL if is_held else limits.FEATURE_LEVEL)
     assert (recovered.unconfirmed_members, recovered.users.by_name["app"].write) == (set(), ("/a",))
 
 
 # ---------------------------------------------------------------- copies of user records
-
-
-def test_toggling_user_record_copies_needs_feature_level_4():
-    with pytest.raises(errors.ProtocolVersion, match="needs feature level 4"):
-        feature_gate.check_write(request("user_copies", False), 3)
 
 
 class CopiesModel:

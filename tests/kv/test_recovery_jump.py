@@ -68,12 +68,12 @@ def test_floors_are_those_of_release_0_6_0():
     assert RecoveryJump.at(1_798_761_600_000) == (6_307_200_000_000, 63_072_000_000_000)
 
 
-def test_recovery_at_a_held_level_leaves_replicas_equal():
+def test_recovery_from_a_low_held_level_advances_new_counters_too():
     old_store = Driver(5)
     old_store.execute("put", HOLD_FEATURE_LEVEL_KEY, b"")
     old_store.execute("allocate_id", "old")
     store = recover(encode(old_store.machine), JUMP)
-    assert [store.execute("allocate_id", name)[0] for name in ("old", "new")] == [JUMP.id_floor + 1, 1]
+    assert min(store.execute("allocate_id", name)[0] for name in ("old", "new")) > JUMP.id_floor
     store.check_equal()
 
 

@@ -439,7 +439,6 @@ def test_garbage_requests_are_rejected_and_counted():
         (pack([1, "get", "id", None, None, None, None, None, None, "/a"]), errors.InvalidArgument),
         (pack_request("put", 7, "/a", "text"), errors.InvalidArgument),
         (pack_request("put", 7, "", b""), errors.KeyEmpty),
-        (pack_request("put", 7, "/counters/x", b""), errors.ProtocolVersion),
         (pack_request("put", 7, "k" * 5_000, b""), errors.RequestTooLarge),
         (pack_request("put", 7, "/a", b"v" * 1_600_000), errors.RequestTooLarge),
         (pack_request("expire", 7, [[1, 1]]), errors.ProtocolVersion),

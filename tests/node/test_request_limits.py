@@ -67,7 +67,6 @@ def test_all_attempts_of_a_write_agree_despite_unequal_limits(write, error):
 
 def test_user_gets_the_limit_only_for_a_permitted_write(tmp_path):
     node = AuthenticatedKv(tmp_path)
-    node.write("raise_feature_level", features.LARGE_REQUESTS)
     keys = node.add_user("alice", write=("/",)), node.add_user("bob", read=("/",))
     for request_id, key in enumerate(keys, 1):
         node.send_and_run(LARGE_TXN[0], request_id, *LARGE_TXN[1:], key=key, client_id=7, serial=1)
@@ -88,7 +87,6 @@ def test_pending_rejection_is_charged_for_the_write_that_it_retains():
 
 def test_read_only_node_proposes_no_rejection(tmp_path):
     node = AuthenticatedKv(tmp_path)
-    node.write("raise_feature_level", features.LARGE_REQUESTS)
     key = node.add_user("alice", write=("/",))
     node.receive_from_consensus(Condition.from_status({"read_only": True}).message)
     node.receive_from_consensus(SpaceStatus(read_only_index=node.machine.applied_index))
@@ -107,16 +105,6 @@ def test_exposed_node_rejects_enabling_auth_only_through_the_log(monkeypatch):
     node.machine.users.accounts.exposed_members.add(node.node_id)
     assert node.call("auth_enable", client_id=7, serial=1)[0] == errors.InvalidArgument.code
     assert node.machine.sessions.may_have_applied_request(7, 1)
-
-
-@pytest.mark.parametrize(("write", "error"), LARGE_WRITES)
-def test_large_write_waits_for_its_feature_level(write, error):
-    for config, expected_error in ((RAISED, errors.ProtocolVersion), (Config(), error)):
-        node = serving_node(config)
-        node.machine.set_feature_level(features.LARGE_REQUESTS - 1)
-        assert node.call(*write)[0] == expected_error.code
-        # The node may lag, and another node may have admitted an earlier attempt.
-        assert node.call(*write, client_id=7, serial=1)[0] == errors.ProtocolVersion.code
 
 
 def test_lowered_limits_do_not_apply_to_native_clients():

@@ -63,15 +63,6 @@ def test_etcd_process_crash_loop_is_reported_with_cause(tmp_path):
         until(lambda: ("last_restart_info", "SIGKILL", "consensus") in samples(node), "the cause")
 
 
-def test_restarted_etcd_process_is_ready_at_feature_level_1(tmp_path):
-    health, etcd = (f"127.0.0.1:{port}" for port in free_ports(2))
-    node = RealNode(tmp_path / "data", progress_ms=100, health_listen=health, etcd_listen=etcd)
-    with node.hold_level_1():
-        node.kill_child("etcd")
-        until(lambda: samples(node)["restarts_total",] == 1, "the restart")
-        until(lambda: not unready_reasons(node), "a ready node")
-
-
 def test_doctor_reports_wrong_client_advertise_although_writes_succeed(tmp_path):
     cluster = RealCluster(tmp_path)
     good_node, *misconfigured_nodes = cluster.nodes

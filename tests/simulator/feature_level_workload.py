@@ -1,9 +1,6 @@
-"""Applications that use the features of level 2 from the start, even while a rolling upgrade is incomplete.
+"""Applications that use the features of etcd's data model during a rolling upgrade:
 
-Until the feature level rises, each such request fails with the error that reports this. Afterwards, it works on every
-node. The applications use:
-
-- Keys that are not valid UTF-8, and keys under `/users/`, which is no longer reserved.
+- Keys that are not valid UTF-8, and keys under `/users/`.
 - Relational and range conditions, nested transactions, range deletes, and ranges with a sort order.
 - Leases with client-chosen IDs, and puts that keep the key's lease or value.
 
@@ -28,12 +25,10 @@ FORMERLY_RESERVED_KEY = "/users/taken"
 MEAN_REQUEST_INTERVAL_US = 100 * MS
 TTL_RANGE_MS = (300, 2_500)
 MIN_CLIENT_CHOSEN_LEASE_IDS = (1 << 60, 1 << 63)
-"""The lowest lease IDs that need feature levels 2 and 3, respectively."""
-LEVEL_TOO_LOW_COUNTER_NAME = "rejected_below_level"
 
 
 class FeatureLevelWorkload:
-    """Drives the clients that use level 2 features. It does nothing if `clients` is empty."""
+    """Drives these clients. It does nothing if `clients` is empty."""
 
     def __init__(self, scheduler, rng, clients):
         self.counts = Counter()
@@ -69,7 +64,6 @@ class FeatureLevelWorkload:
                 self._leases[client_number] = operation.result[0]
         elif operation.error.startswith("LeaseNotFound"):
             self._leases[client_number] = 0
-        self.counts[LEVEL_TOO_LOW_COUNTER_NAME] += operation.error.startswith("ProtocolVersion")
         self._schedule_next_request(self._clients[client_number])
 
     def _schedule_next_request(self, client):

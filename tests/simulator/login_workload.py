@@ -5,8 +5,7 @@ affect them. Each request is sent once, to a random node. A client keeps using a
 operator also requests strict compactions, briefly activates the `nospace` alarm, and turns the copies of user records
 off and on. `checks/logins.py` checks the responses.
 
-The clients attach keys to leases, and keep using those leases after their permissions have changed. The anonymous
-client also writes through nodes that are still at feature level 2.
+The clients attach keys to leases, and keep using those leases after their permissions have changed.
 """
 
 from collections import Counter, deque
@@ -26,6 +25,7 @@ from danube_raft.wire.client import (
     pack_request,
     unpack_replies,
 )
+from danube_raft.wire.features import MIN_FEATURE_LEVEL
 from tests.simulator.checks.facts import AlarmActivated, Violation
 from tests.simulator.schedule import MS
 
@@ -51,7 +51,7 @@ MEAN_OPERATOR_PAUSE_US = 120 * MS
 RESPONSE_LATENCY_US = 100
 LEASE_TTL_MS = 3_000
 FIRST_USER_WRITABLE_PREFIX = "/unused/"
-"""The write path of the first user. Below feature level 4, the keys of such a user's own leases are not checked."""
+"""The write path of the first user."""
 NOSPACE_ALARM = (1, "nospace")
 MAX_ALARM_COMMIT_US = 3_000 * MS
 """An upper bound on the time that an in-flight alarm activation takes to commit after the faults end."""
@@ -163,12 +163,12 @@ class LoginWorkload:
         if self._running:
             self._schedule.after(1 + round(self._rng.expovariate(1 / mean_pause_us)), callback, *arguments)
 
-    def _choose_node(self, min_feature_level=3):
-        """A running node at this feature level or higher, or None. Passwords need 3, and the etcd port 2."""
+    def _choose_node(self):
+        """A running node that accepts writes, or None."""
         ready_nodes = [
             node
             for node in self._fleet.active_nodes
-            if node.is_serving and node.machine.feature_level >= min_feature_level
+            if node.is_serving and node.machine.feature_level >= MIN_FEATURE_LEVEL
         ]
         return self._rng.choice(ready_nodes) if ready_nodes and self._running else None
 
@@ -221,7 +221,7 @@ class LoginWorkload:
     # ---------------------------------------------------------------- the clients
 
     def _log_in_or_send_request(self, user):
-        node = self._choose_node(3 if user else 2)
+        node = self._choose_node()
         if node is None:
             self._schedule_after_pause(MEAN_CLIENT_PAUSE_US, self._log_in_or_send_request, user)
         elif self._rng.random() < 0.3:

@@ -246,7 +246,7 @@ REQUIRED_COVERAGE_COUNTERS = (
     "snapshots_requested", "disk_full", "started_read_only", "restarts_with_free_space", "read_only_commits",
     "watcher_queues_full", "watch_frames_delayed", "watch_frames_split", "watches_ahead_of_node", "prefixes_deleted",
     "pages_after_the_first", "ttl_keys_read_cleared", "revoke", "upgrade", "upgraded", "level_2_requests",
-    "rejected_below_level", "key_owner_writes", "digests_reported", "digests_compared", "deduplicated_writes",
+    "key_owner_writes", "digests_reported", "digests_compared", "deduplicated_writes",
     "reads_compacted", "transactions_succeeded", "transactions_failed", "fenced_writes", "fenced_off", "locks_held",
     "queued_for_locks", "lock_requests_abandoned", "granted_leases_expired", "logins", "guarded_writes",
     "leases_denied", "guarded_reads", "guarded_events", "watches_denied", "strict_compactions", "mirrors_suspended",

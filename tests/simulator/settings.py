@@ -43,7 +43,7 @@ AUTH_ENABLED_CHANCE = 1 / 4
 CLIENTS_PER_ADMIN_KEY = 20
 """The number of clients that use the admin's access key, and therefore share its limit on waiting commands."""
 FIRST_FEATURE_CLIENT_NUMBER = 6_000
-"""The number of the first client that uses level 2 features."""
+"""The number of the first client of `feature_level_workload.py`."""
 FEATURE_LEVEL_CLIENT_COUNT = 2
 UPGRADE_CHANCE = 1 / 4
 UPGRADE_DIGEST_INTERVALS_MS = (200, 1_000, 4_000)
@@ -92,8 +92,6 @@ class Settings(NamedTuple):
     """The number of applications that use the real store's mirrors and locks."""
     rolling_upgrade: bool = False
     """Whether some nodes start with an older version, and are upgraded one at a time."""
-    old_feature_level: int = 1
-    """The highest feature level that the older version supports."""
     logins: bool = False
     """Whether clients of the etcd port log in, and lose their passwords and permissions."""
     quota_changes: bool = False
@@ -193,11 +191,11 @@ def _with_rolling_upgrade(seed, settings):
     config = replace(
         settings.config, digest_ms=rng.choice(UPGRADE_DIGEST_INTERVALS_MS), client_queue_max_messages=client_queue_limit
     )
-    return settings._replace(rolling_upgrade=True, old_feature_level=rng.choice((1, 2, 3)), config=config)
+    return settings._replace(rolling_upgrade=True, config=config)
 
 
 def _with_logins(seed, settings):
-    """Enable logins for some seeds. Passwords need feature level 3, which the cluster reaches after a digest."""
+    """Enable logins for some seeds."""
     rng = random.Random(f"{seed}/logins")
     if rng.random() >= LOGIN_WORKLOAD_CHANCE:
         return settings

@@ -20,7 +20,7 @@ The seed enables these variations:
 - Authentication (a quarter). A user's clients write while an admin revokes and restores their access keys and
   permissions. No write may be applied after its revocation.
 - Rolling upgrade (a quarter). Some nodes start with a version that supports only an earlier feature level, and are
-  upgraded one at a time. Some applications use level 2 features from the start (`feature_level_workload.py`).
+  upgraded one at a time. Some applications use the features of etcd's model (`feature_level_workload.py`).
 - Logins (some runs). Clients log in on the etcd port while an operator changes passwords and roles
   (`login_workload.py`).
 - Quota changes (some runs). An admin lowers the quota until the store is full, and raises it (`quota_workload.py`).
@@ -43,6 +43,7 @@ from danube_raft.client.core import link
 from danube_raft.kv import limits
 from danube_raft.wire.client import LINEARIZABLE
 from danube_raft.wire.entry import BootstrapRecord, Configuration, pack_configuration
+from danube_raft.wire.features import MIN_FEATURE_LEVEL
 from tests.simulator.application import Applications
 from tests.simulator.async_store_workload import AsyncStoreWorkload
 from tests.simulator.broker_workload import BrokerWorkload
@@ -50,6 +51,7 @@ from tests.simulator.checks.archive import EventArchive
 from tests.simulator.checks.exactly_once import check_exactly_once
 from tests.simulator.checks.expiries import check_expiries
 from tests.simulator.checks.facts import OperationCompleted, Violation
+from tests.simulator.checks.feature_levels import check_feature_levels
 from tests.simulator.checks.key_lifetimes import check_key_lifetimes
 from tests.simulator.checks.leases import check_leases
 from tests.simulator.checks.locks import check_locks
@@ -208,7 +210,7 @@ class Simulation:
         if settings.rolling_upgrade:
             version_rng = self._make_rng("versions")
             for node in version_rng.sample(self.fleet.started_nodes, version_rng.randint(1, len(node_ids))):
-                node.old_feature_level = settings.old_feature_level
+                node.old_feature_level = MIN_FEATURE_LEVEL
         self._clients = {}
         self.applications = Applications(settings, self._make_rng)
         self.connections = Connections(
@@ -438,7 +440,7 @@ class Simulation:
             self._wait_for("the feature level to rise", FEATURE_LEVEL_TIMEOUT_MS, self._is_at_newest_feature_level)
             self.feature_level_workload.successful_clients.clear()
             self._wait_for(
-                "a successful level 2 request of every client",
+                "a successful request of every client",
                 OPERATIONS_TIMEOUT_MS,
                 self.feature_level_workload.have_all_clients_succeeded,
             )
@@ -587,6 +589,7 @@ class Simulation:
         self.login_workload.counts += check_logins(self.login_workload.exchanges, committed_entries, event_archive)
         if self.settings.quota_changes:
             self.quota_workload.counts += check_quota(committed_entries)
+        check_feature_levels(committed_entries)
         check_key_lifetimes(event_archive.events)
         check_revisions(event_archive, check_transactions(operations, event_archive))
         check_locks(operations, event_archive)

@@ -35,6 +35,7 @@ from tests.simulator.checks.facts import (
     SnapshotLoadRequested,
     Violation,
 )
+from tests.simulator.checks.feature_levels import check_feature_levels
 from tests.simulator.checks.key_lifetimes import check_key_lifetimes
 from tests.simulator.checks.leases import check_leases
 from tests.simulator.checks.locks import check_locks
@@ -372,6 +373,10 @@ HISTORY_VIOLATIONS = {
     "while no key had write permission": lambda: check_revocations(
         [entry(1, 1, payload("put", f"{REVOKED_USER_KEY_PREFIX}1", b"v"))],
         [READ_ONLY_USER_RECORD, (f"{REVOKED_USER_KEY_PREFIX}1", b"v", 3, 3, 1, 0, 0)],
+    ),
+    "writes at feature level 1": lambda: check_feature_levels([entry(1, 1, payload("delete", "/a"))]),
+    "a node of 0.11.0 cannot apply": lambda: check_feature_levels(
+        [entry(1, 1, payload("raise_feature_level", 9)), entry(2, 1, pack([("put", 0, 0, 0, "/a", b"", False)]))]
     ),
     "never delivered": lambda: check_watches([WATCH_WITHOUT_EVENTS], event_archive_from_commands(PUT)),
     "serves 3 watches over 2": lambda: check_no_leaked_watches(1, 3, 2),

@@ -14,14 +14,14 @@ pytestmark = pytest.mark.timeout(600)  # CPU-bound, and therefore slow on a busy
 
 
 def upgrade_settings(options):
-    """Return the seed's settings, with a rolling upgrade from level 1 and a digest every 200 ms."""
+    """Return the seed's settings, with a rolling upgrade and a digest every 200 ms."""
     settings = choose_settings(options)
-    return settings._replace(rolling_upgrade=True, old_feature_level=1, config=replace(settings.config, digest_ms=200))
+    return settings._replace(rolling_upgrade=True, config=replace(settings.config, digest_ms=200))
 
 
 def test_old_version_node_exits_if_feature_level_rises_before_its_upgrade(monkeypatch):
     """If old nodes tolerated a premature rise, the simulations could not detect that bug."""
-    monkeypatch.setattr(Digests, "supported_level", lambda *_: 2)
+    monkeypatch.setattr(Digests, "supported_level", lambda *_: FEATURE_LEVEL)
     monkeypatch.setattr("tests.simulator.simulation.choose_settings", upgrade_settings)
     with pytest.raises(NewerFormat):
         Simulation(Options(1, 3, 6.0, faults=())).run()

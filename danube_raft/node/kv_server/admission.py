@@ -8,6 +8,7 @@
   earlier attempt, so this node's settings never cause such a status for a write with a serial. The node proposes
   `RejectOp` with that serial instead, and whichever command is applied first decides for all attempts.
 - A request with a different cluster ID is rejected, because a client may have endpoints of two clusters.
+- A cluster below `MIN_FEATURE_LEVEL` rejects writes (`level_raiser.py`).
 - A node that is not yet a member immediately rejects every request that depends on the state.
 - A node that cannot serve current reads (`node/condition.py`) rejects writes, and all reads but stale reads.
 - A node that is shutting down rejects all new requests, so that clients fail over.
@@ -19,7 +20,6 @@ from __future__ import annotations
 from danube_raft.config import NEVER
 from danube_raft.errors import ClusterIdMismatch, InvalidArgument, NoLeader, Timeout
 from danube_raft.kv.accounts import MEMBER_ALLOWS_ANONYMOUS_ACCESS
-from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.quota import needs_space
 from danube_raft.kv.results import EXPOSED_NODE_MESSAGE, limit_error
 from danube_raft.node.condition import LOW_SPACE, Ability
@@ -27,11 +27,11 @@ from danube_raft.node.kv_server.catch_up import CatchUp
 from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.requests import ClientRequest
+from danube_raft.node.kv_server.cluster.level_raiser import check_write_below_min_level
 from danube_raft.node.kv_server.data.batch_queue import BatchQueue
 from danube_raft.node.kv_server.service import Replica
 from danube_raft.node.kv_server.shutdown import Shutdown
 from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
-from danube_raft.wire import feature_gate, features
 from danube_raft.wire.client import (
     CONSISTENCY,
     MIN_REVISION,
@@ -42,8 +42,8 @@ from danube_raft.wire.client import (
     parse_operation,
 )
 from danube_raft.wire.cluster_operations import RejectOp
-from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.declarations import READ, WATCH, WRITE
+from danube_raft.wire.features import MIN_FEATURE_LEVEL
 from danube_raft.wire.lease_operations import LeaseGrantOp
 from danube_raft.wire.limits import BACKUP_LEASE_ID, MAX_COMMAND_BYTES
 from danube_raft.wire.operations import OPERATIONS
@@ -134,8 +134,8 @@ class Admission:
                 raise limit_error(rejection)
 
         if is_write:
-            if self._replica.machine.feature_level < FEATURE_LEVEL:
-                self._check_feature_level(request)
+            if self._replica.machine.feature_level < MIN_FEATURE_LEVEL and self._replica.caught_up:
+                check_write_below_min_level(self._replica.machine, parse_operation(request.fields))
             if request.fields[OP] == "auth_enable":
                 self._check_can_enable_auth(has_serial=request.fields[SERIAL] is not None)
 
@@ -167,15 +167,6 @@ class Admission:
             # A client retries after Timeout, until this node has announced that it is exposed (`etcd_url.py`).
             error_type = Timeout if has_serial else InvalidArgument
             raise error_type(EXPOSED_NODE_MESSAGE, MEMBER_ALLOWS_ANONYMOUS_ACCESS)
-
-    def _check_feature_level(self, request: ClientRequest) -> None:
-        """Raise an error if the cluster's feature level does not allow this write yet."""
-        machine = self._replica.machine
-        is_unnamed = request.key == ANONYMOUS and machine.feature_level < features.ACCOUNTS
-        # The cluster may have enabled authentication before it added this node (`level_confirmation.py`).
-        if is_unnamed and self._replica.identity.node_id not in machine.member_ids:
-            raise NoLeader(NOT_CAUGHT_UP_MESSAGE)
-        feature_gate.check_write(request.fields, machine.feature_level, request.size)
 
     def check_can_write(self) -> None:
         """Raise an error if this node accepts no writes, not even those that free space."""

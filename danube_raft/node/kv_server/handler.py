@@ -182,7 +182,6 @@ class KvServer(Handler):
         )
         self._usage_service = UsageService(replica, read_queue, self.access, self.watches, self._polls, host)
         self._level_raiser = LevelRaiser(replica, self.writes)
-        level_confirmation = LevelConfirmation(replica, self.writes)
         self._intake = Intake(replica, self.access, self._on_client_message, self._stopwatch)
 
         self._services: tuple[Service, ...] = (
@@ -191,10 +190,10 @@ class KvServer(Handler):
             self._shutdown,
             self._memory,
             jobs,
-            DigestService(replica, self.writes, files.store, jobs, self._level_raiser, level_confirmation),
+            DigestService(replica, self.writes, files.store, jobs, self._level_raiser),
             self._level_raiser,
             QuotaService(replica, self.writes),
-            level_confirmation,
+            LevelConfirmation(replica, self.writes),
             self._housekeeping,
             self.deletes,
             self.writes,
@@ -232,7 +231,7 @@ class KvServer(Handler):
 
     @property
     def ready(self) -> bool:
-        """Whether the node has caught up and, in a new cluster, has reached the members' feature level."""
+        """Whether the node has caught up, and no longer waits for the feature level."""
         return self.replica.caught_up and not self._level_raiser.is_waiting
 
     def start(self, now: int) -> None:

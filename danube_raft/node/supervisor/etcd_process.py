@@ -3,9 +3,7 @@
 The process is monitored like the three core processes, but if it fails, it is restarted alone. It also survives a
 restart of the core processes, because some etcd clients never reopen a closed watch.
 
-The node is ready only when the etcd port is listening. The exception is a cluster below features.ETCD_PORT, because
-a rolling upgrade waits for each node to be ready and the level rises only after the last node. A new cluster has raised
-its level before the kv-server is ready (`kv_server/cluster/level_raiser.py`).
+The node is ready only when the etcd port is listening.
 """
 
 from __future__ import annotations
@@ -23,7 +21,6 @@ from danube_raft.node.readiness import Reason
 from danube_raft.node.supervisor.child import ERROR_REPORT_WAIT_MS, Child
 from danube_raft.node.supervisor.view import ProcessView, Restart
 from danube_raft.node.transport.local_edge import LocalEdge
-from danube_raft.wire import features
 from danube_raft.wire.local import FailureReport, MetricsReply, MetricsRequest, ProgressReport, Ready, StatusReport
 from danube_raft.wire.status import ProcessStatus
 
@@ -62,16 +59,14 @@ class EtcdProcess:
         """The edges that `monitor` reads."""
         return () if self._child is None else (self._child.edge,)
 
-    def unready_reason(self, feature_level: int) -> Reason:
+    def unready_reason(self) -> Reason:
         """Why the port keeps the node from being ready; empty if it does not."""
         if not self._url or self._ready_at:
             return Reason("")
-        # Below features.ETCD_PORT the port does not listen anyway, so a process that runs again has recovered.
-        is_last_failure_obsolete = feature_level < features.ETCD_PORT and any(view.report for view in self.view)
-        if self.failure and not is_last_failure_obsolete:
+        if self.failure:
             # Errors have no field for their remedy, which follows the last semicolon of the message.
             return Reason(*f"the etcd port is not listening: {self.failure}".rsplit("; ", 1))
-        return Reason("the etcd port is not listening yet" if feature_level >= features.ETCD_PORT else "")
+        return Reason("the etcd port is not listening yet")
 
     def monitor(self, now: int, start_child: Callable[[str, Boot, int], Child]) -> Restart | None:
         """Start the process if it is not running, and check it for failure. Called about once a second.

@@ -60,7 +60,6 @@ from danube_raft.node.system.signals import STALL_DUMP_SIGNAL
 from danube_raft.node.transport.local_edge import LocalEdge, internal_client_address, ipc_address, open_context
 from danube_raft.node.transport.socket_dir import choose_socket_dir, clear_run_dir, redirect_local_socket
 from danube_raft.storage.data_dir import DataDir
-from danube_raft.wire import features
 from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.local import (
     FailureReport,
@@ -469,11 +468,7 @@ class Supervisor:
 
     def _announce_ready(self) -> None:
         """Announce readiness once, when the core processes are serving and the etcd port is listening."""
-        feature_level = self._view.report(KV).get("feature_level", features.BASE)
-        if not self._config.has_client_port:
-            # The node has no other clients, so it is never ready without its etcd port.
-            feature_level = max(feature_level, features.ETCD_PORT)
-        self._view.etcd_unready_reason = self._etcd_process.unready_reason(feature_level)
+        self._view.etcd_unready_reason = self._etcd_process.unready_reason()
         unready_reason = self._view.etcd_unready_reason.text
 
         if not self._ready_at:

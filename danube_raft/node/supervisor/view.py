@@ -184,8 +184,8 @@ class NodeView:
         commit_index = self.report(CONSENSUS).get("commit_index", 0)
         if process.name != KV or process.ready:
             return ""
-        if nodes_with_unknown_level := self.report(KV).get("level_awaits"):
-            return f"waiting for the feature level of {nodes_with_unknown_level}"
+        if awaited := self.report(KV).get("level_awaits"):
+            return f"waiting for the feature level to rise, which needs {awaited}"
         return f"applying the log: entry {applied_index} of {commit_index}" if applied_index < commit_index else ""
 
     def diagnostics(self) -> SupervisorDiagnostics:

@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 
 from danube_raft import errors
 from danube_raft.errors import PermissionDenied, Unauthenticated
-from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.permissions import PathSet
 from danube_raft.log_rate_limiter import MAX_LINES_PER_WINDOW, RATE_LIMIT_WINDOW_MS
 from danube_raft.node.handler import KV
@@ -77,9 +76,7 @@ REQUIRED_LEVEL = {
 
 @pytest.fixture
 def node(tmp_path):
-    node = AuthenticatedKv(tmp_path)
-    node.machine.set_feature_level(FEATURE_LEVEL)
-    return node
+    return AuthenticatedKv(tmp_path)
 
 
 def add_user_per_level(node):
@@ -217,7 +214,6 @@ BRANCH_CONDITIONS = (("exists", "/mine/x", True), ("exists", "/mine/x", False))
 def test_txn_step_needs_permission_in_both_branches(node, name):
     """etcd did not check nested operations (CVE-2026-33343). Here a step is checked even if its branch is not taken."""
     key = node.add_user("broker", write=("/mine",))
-    node.machine.feature_level = 2
     step, permitted_step = (name, *FORBIDDEN_STEPS[name]), ("put", "/mine/x", b"v")
     for condition_index, condition in enumerate(BRANCH_CONDITIONS):
         for branch_index, branches in enumerate((((permitted_step, step), ()), ((), (permitted_step, step)))):

@@ -6,10 +6,9 @@ from dataclasses import replace
 import pytest
 
 from danube_raft.config import Config
-from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.users import UserCredential
 from danube_raft.node.handler import INTERNAL_IDENTITY_PREFIX, Credentials, pack_caller
-from danube_raft.wire import codec, features, local
+from danube_raft.wire import local
 from tests.support.stepped.authenticated_kv import ADMIN, AuthenticatedKv
 from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 from tests.support.suite.seeds import series
@@ -17,9 +16,7 @@ from tests.support.suite.seeds import series
 
 @pytest.fixture
 def node(tmp_path):
-    node = AuthenticatedKv(tmp_path, delete_max_keys=20, batch_max_bytes=2_048)
-    node.machine.set_feature_level(FEATURE_LEVEL)
-    return node
+    return AuthenticatedKv(tmp_path, delete_max_keys=20, batch_max_bytes=2_048)
 
 
 def write(node, *request, **sender):
@@ -69,13 +66,6 @@ def test_each_chunk_of_a_large_delete_names_its_sender(node):
         node.write("put", f"/big/{number}", b"v")
     senders = write(node, "delete_prefix", "/big/", True, key=ADMIN, host="::1", client_id=5, serial=1)
     assert senders == [("(admin)", "::1")] * 12
-
-
-def test_batch_names_no_sender_below_the_level(node):
-    node.machine.set_feature_level(features.AUDIT - 1)
-    node.send_and_run("put", 1, "/k", b"v", key=ADMIN, host="::1")
-    (proposal,) = node.pop_sent(local.Propose)
-    assert {type(item) for item in codec.unpack(proposal.payload)} == {tuple}
 
 
 def test_senders_count_towards_the_size_of_a_batch(node):

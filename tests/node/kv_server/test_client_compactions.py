@@ -4,7 +4,6 @@ import pytest
 
 from danube_raft.errors import Compacted, FutureRevision, NoLeader, Timeout, Uncertain
 from danube_raft.kv import history
-from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.wire import local
 from danube_raft.wire.commands import ANONYMOUS, SESSION
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
@@ -23,7 +22,6 @@ class Follower(SteppedKv):
     def __init__(self, directory):
         super().__init__(directory, NO_AUTOMATIC_SNAPSHOTS, digest_ms=0)
         self.serve()
-        self.machine.set_feature_level(FEATURE_LEVEL)
         for number in range(REVISION - 1):
             self.apply("put", f"/k{number % 3}", b"")
         self.commands = []

@@ -89,7 +89,6 @@ def test_retried_chunked_delete_returns_same_key_count(node):
 @pytest.mark.parametrize(("max_expired_sessions", "error"), [(10, Uncertain), (0, Timeout)])
 def test_late_duplicate_of_chunked_delete_deletes_nothing(node, monkeypatch, max_expired_sessions, error):
     monkeypatch.setattr(limits, "MAX_EXPIRED_SESSIONS", max_expired_sessions)
-    node.machine.set_feature_level(limits.FEATURE_LEVEL)
     header = {"client_id": 7, "serial": 1, "low_water": 1, "min_revision": (CLUSTER_ID, node.machine.revision)}
     assert node.call("delete_prefix", "/many/", IN_STEPS, **header)[::2] == (0, 0)
     node.machine.cluster_ms += limits.SESSION_IDLE_TIMEOUT_MS
@@ -411,7 +410,6 @@ def test_marker_of_the_pacer_follows_an_expensive_delete(tmp_path):
 
 @pytest.mark.parametrize("header", [{}, {"client_id": 7, "serial": 1}], ids=["no-serial", "serial"])
 def test_atomic_delete_above_the_limit_deletes_nothing(node, header):
-    node.machine.set_feature_level(limits.FEATURE_LEVEL)
     put_keys(node, 21)
     status, _, message, limit = node.call("delete_prefix", "/many/", **header)
     assert (status, limit) == (TooManyOperations.code, 20)
@@ -420,7 +418,6 @@ def test_atomic_delete_above_the_limit_deletes_nothing(node, header):
 
 
 def test_retry_of_rejected_delete_is_rejected_although_keys_are_fewer(node):
-    node.machine.set_feature_level(limits.FEATURE_LEVEL)
     put_keys(node, 21)
     first = node.call("delete_prefix", "/many/", client_id=7, serial=1)
     node.call("delete", "/many/000")

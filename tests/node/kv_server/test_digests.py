@@ -10,6 +10,7 @@ from danube_raft.config import Config
 from danube_raft.errors import Corrupt, NoLeader, Overloaded, StateLost
 from danube_raft.kv import limits
 from danube_raft.kv.digests import MAX_RETAINED_DIGESTS
+from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.snapshot import FORMAT
 from danube_raft.node.kv_server.background.job_worker import JobFailure, Worker
 from danube_raft.node.kv_server.background.jobs import Job
@@ -55,9 +56,9 @@ def take_proposed_commands(node):
     return [(command_fields[NAME], *command_fields[ARGUMENTS:]) for command_fields in commands]
 
 
-def serving_node(directory, config=CONFIG, voters=(1, 2, 3)):
+def serving_node(directory, config=CONFIG, voters=(1, 2, 3), feature_level=FEATURE_LEVEL):
     """A node that has caught up, and applied entry 1 with the members."""
-    node = SteppedKv(directory, config)
+    node = SteppedKv(directory, config, feature_level=feature_level)
     node.serve()
     node.commit(members(1, *voters))
     return node
@@ -230,11 +231,11 @@ def test_leader_requests_one_digest_per_interval(tmp_path):
 
 def test_only_new_cluster_requests_digest_immediately(tmp_path):
     """A new cluster's first digest shows what all members support. An older cluster gets time to roll back."""
-    node = serving_node(tmp_path, replace(CONFIG, digest_ms=600_000))
+    node = serving_node(tmp_path, replace(CONFIG, digest_ms=600_000), feature_level=9)
     node.receive_from_consensus(LEADER)
     node.advance(1_000)
     assert ("digest",) in take_proposed_commands(node)
-    old_cluster_node = serving_node(tmp_path / "old", replace(CONFIG, digest_ms=600_000))
+    old_cluster_node = serving_node(tmp_path / "old", replace(CONFIG, digest_ms=600_000), feature_level=9)
     old_cluster_node.commit(batch(2, b"")._replace(stamp_ms=MAX_NEW_CLUSTER_AGE_MS))
     old_cluster_node.receive_from_consensus(LEADER)
     old_cluster_node.advance(100_000)
@@ -243,7 +244,7 @@ def test_only_new_cluster_requests_digest_immediately(tmp_path):
 
 def test_new_cluster_requests_no_digest_while_hashing(tmp_path):
     """Otherwise the level would not rise in the first minute, because only the most recent digests can be compared."""
-    node = serving_node(tmp_path, replace(CONFIG, digest_ms=600_000))
+    node = serving_node(tmp_path, replace(CONFIG, digest_ms=600_000), feature_level=9)
     node.kv.jobs._create_job = EndlessJob
     node.receive_from_consensus(LEADER)
     assert take_proposed_commands(node) == [("digest",)]
@@ -293,40 +294,39 @@ def test_status_shows_no_divergence_when_all_replica_digests_match(tmp_path, cap
     assert reply[2:] == (2, tuple((node_id, FORMAT, expected_hash) for node_id in (1, 2, 3)))
 
 
-def test_leader_raises_feature_level_once_all_members_support_it(tmp_path, monkeypatch):
+def test_leader_raises_feature_level_once_all_members_support_it(tmp_path):
     """This completes a rolling upgrade. Before that, a new command would make the replicas diverge."""
 
     def commit_proposal(index):
         (proposal,) = node.pop_sent(local.Propose)
         node.commit(batch(index, proposal.payload, (1, 1, proposal.seq)))
 
-    monkeypatch.setattr(limits, "FEATURE_LEVEL", 2)
-    node = serving_node(tmp_path)
+    node = serving_node(tmp_path, feature_level=9)
     node.machine.cluster_ms = MAX_NEW_CLUSTER_AGE_MS
-    for index, role, level_of_node_3 in ((2, FOLLOWER, 2), (6, LEADER, 1), (10, LEADER, 2)):
+    for index, role, level_of_node_3 in ((2, FOLLOWER, 10), (6, LEADER, 9), (10, LEADER, 10)):
         node.receive_from_consensus(role)
         node.commit(digest_entry(index))
         expected_hash = state_hash(node.machine)
         node.advance(20)
         commit_proposal(index + 1)
-        node.commit(report_entry(index + 2, 2, expected_hash, index, feature_level=2))
+        node.commit(report_entry(index + 2, 2, expected_hash, index, feature_level=10))
         assert not node.pop_sent(local.Propose), "node 3 has not reported"
         node.commit(report_entry(index + 3, 3, expected_hash, index, feature_level=level_of_node_3))
-    assert node.machine.feature_level == 1
+    assert node.machine.feature_level == 9
     commit_proposal(14)
-    assert node.machine.feature_level == 2
+    assert node.machine.feature_level == 10
     node.commit(digest_entry(15))
     expected_hash = state_hash(node.machine)
     node.advance(20)
     commit_proposal(16)
-    node.commit(*(report_entry(15 + reporter, reporter, expected_hash, 15, feature_level=2) for reporter in (2, 3)))
+    node.commit(*(report_entry(15 + reporter, reporter, expected_hash, 15, feature_level=10) for reporter in (2, 3)))
     assert not node.pop_sent(local.Propose), "the level is raised already"
 
 
 @pytest.mark.parametrize("skipped_count", [1, MAX_RETAINED_DIGESTS + 1])
 def test_level_rises_although_a_member_skips_every_digest(tmp_path, skipped_count):
     """Node 2 hashes the first digest and node 3 the second, while the leader requests further digests."""
-    node = serving_node(tmp_path)
+    node = serving_node(tmp_path, feature_level=9)
     node.machine.cluster_ms = MAX_NEW_CLUSTER_AGE_MS
     node.receive_from_consensus(LEADER)
     index = 3 + skipped_count
@@ -334,10 +334,10 @@ def test_level_rises_although_a_member_skips_every_digest(tmp_path, skipped_coun
     node.advance(20)
     (proposal,) = node.pop_sent(local.Propose)
     node.commit(batch(index, proposal.payload, (1, 1, proposal.seq)))
-    node.commit(report_entry(index + 1, 2, MAJORITY_HASH, 2, feature_level=2))
+    node.commit(report_entry(index + 1, 2, MAJORITY_HASH, 2, feature_level=10))
     assert take_proposed_commands(node) == []
-    node.commit(report_entry(index + 2, 3, MAJORITY_HASH, 3, feature_level=2))
-    assert take_proposed_commands(node) == [("raise_feature_level", 2)]
+    node.commit(report_entry(index + 2, 3, MAJORITY_HASH, 3, feature_level=10))
+    assert take_proposed_commands(node) == [("raise_feature_level", 10)]
 
 
 def test_diverged_peer_is_named_in_status_and_log(tmp_path, caplog):
@@ -481,7 +481,7 @@ def test_node_without_state_rejects_requests_until_loaded(tmp_path, op):
     leader_state = machine_after(members(1, 1, 2, 3), *puts(2, 14))
     plant_snapshot(tmp_path, leader_state)
     node.receive_from_consensus(local.SnapshotInstalled(14, 1))
-    assert node.pop_sent(local.Applied) == [local.Applied(14)]
+    assert node.pop_sent(local.Applied) == [local.Applied(14, FEATURE_LEVEL)]
     assert encode_snapshot(node.machine) == encode_snapshot(leader_state)
     node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_READ_INDEX_ID, 14))
     node.send_and_run("get", 10, "/k2", consistency="stale")

@@ -1,4 +1,4 @@
-"""A new cluster reaches its feature level before it is ready, and `auth_enable` waits for all members to confirm it."""
+"""A cluster reaches its feature level before it is ready or writable, and `auth_enable` waits for all members."""
 
 from dataclasses import replace
 
@@ -13,12 +13,13 @@ from danube_raft.node.kv_server.cluster.level_raiser import (
     FOLLOWER_DIGEST_INTERVAL_MS,
     MAX_NEW_CLUSTER_AGE_MS,
     MAX_READINESS_WAIT_MS,
+    RISE_RETRY_MS,
 )
 from danube_raft.wire import local
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
 from danube_raft.wire.commands import NAME
+from danube_raft.wire.features import MIN_FEATURE_LEVEL
 from tests.support.kv.payloads import payload, unpack_commands
-from tests.support.stepped.authenticated_kv import AuthenticatedKv
 from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 from tests.support.stepped.stepped_kv import FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch, members
 
@@ -27,12 +28,15 @@ ADD_ROOT = ("user_create", "root", None, bytes(32)), ("user_grant_role", "root",
 
 
 class Follower(SteppedKv):
-    """Node 1 of a new cluster, at feature level 1."""
+    """Node 1 of a new cluster."""
 
-    def __init__(self, directory, node_ids=(1, 2, 3)):
-        super().__init__(directory, NO_AUTOMATIC_SNAPSHOTS)
+    def __init__(self, directory, feature_level=1):
+        super().__init__(directory, NO_AUTOMATIC_SNAPSHOTS, feature_level=feature_level)
         self.serve()
-        self.commit(members(1, *node_ids))
+        self.commit(members(1, 1, 2, 3))
+
+    def lead(self):
+        self.receive_from_consensus(self.kv.replica.role._replace(role="leader", leader_id=1))
 
     def write(self, op, *arguments, node_id=2):
         index = self.machine.applied_index + 1
@@ -67,12 +71,53 @@ class Follower(SteppedKv):
         return fields[0] if status else ""
 
 
-def follower_raised_from_level_2(directory, level):
-    node = Follower(directory)
-    for write in (("raise_feature_level", 2), ("raise_feature_level", level), *ADD_ROOT):
-        node.write(*write)
+# ---------------------------------------------------------------- the lowest level
+
+
+@pytest.mark.parametrize("level", range(1, MIN_FEATURE_LEVEL))
+def test_node_below_lowest_level_serves_only_reads(tmp_path, level):
+    node = Follower(tmp_path, level)
+    node.write("put", "/a", b"1")
+    node.advance(2 * MAX_NEW_CLUSTER_AGE_MS)
     node.commit_proposals()
-    return node
+    node.send_and_run("get", 1, "/a")
+    node.send_and_run("put", 2, "/a", b"2")
+    node.send_and_run("put", 3, "/a", b"2", envelope=ANONYMOUS_CLIENT)
+    node.send_and_run("delete", 4, "/danube-raft/users/a")
+    assert [node.replies(number)[0][0] for number in (1, 2, 4)] == [0, errors.NoLeader.code, errors.NoLeader.code]
+    assert f"rises from {level} to 9" in node.replies(2)[0][2]
+    assert node.replies(3)[0][0] != 0
+    assert (node.commit_proposals(), node.kv.ready) == ([], False)
+
+
+@pytest.mark.parametrize("level", range(1, MIN_FEATURE_LEVEL))
+def test_only_leader_raises_a_low_level_without_reports_and_despite_a_hold(tmp_path, level):
+    node = Follower(tmp_path, level)
+    node.write("put", HOLD_FEATURE_LEVEL_KEY, b"1")
+    node.advance(RISE_RETRY_MS)
+    assert "raise_feature_level" not in node.commit_proposals()
+    assert HOLD_FEATURE_LEVEL_KEY in node.kv.report(node.now)["level_awaits"]
+    node.lead()
+    node.commit_proposals()
+    node.report_digest({2: FEATURE_LEVEL, 3: FEATURE_LEVEL})
+    node.commit_proposals()
+    assert (node.machine.feature_level, node.kv.ready) == (MIN_FEATURE_LEVEL, True)
+
+
+def test_keys_that_block_the_rise_can_be_deleted(tmp_path):
+    node = Follower(tmp_path)
+    for key in ("/danube-raft/users/a", "/danube-raft/counters/b", "/c"):
+        node.write("put", key, b"1")
+    node.lead()
+    node.send_and_run("delete", 1, "/c")
+    node.send_and_run("delete_prefix", 2, "/")
+    assert [node.replies(number)[0][0] for number in (1, 2)] == [errors.NoLeader.code] * 2
+    assert "(keys: 2); save their keys with `danube-raft export`" in node.replies(1)[0][2]
+    node.send_and_run("delete", 3, "/danube-raft/users/a")
+    assert "raise_feature_level" not in node.commit_proposals()
+    node.send_and_run("delete_prefix", 4, "/danube-raft/counters/")
+    node.commit_proposals()
+    assert (node.machine.feature_level, list(node.machine.history.records)) == (MIN_FEATURE_LEVEL, ["/c"])
 
 
 # ---------------------------------------------------------------- readiness
@@ -89,7 +134,7 @@ def test_new_cluster_is_not_ready_below_latest_level(digest_ms):
 
 
 def test_leader_retries_digest_that_was_skipped_while_catching_up(tmp_path):
-    node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS)
+    node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS, feature_level=1)
     node.receive_from_consensus(local.LoadSnapshot(0, 0), FOLLOWER._replace(role="leader", leader_id=1))
     node.commit(members(1, 1))
     (skipped_proposal,) = node.pop_sent(local.Propose)
@@ -106,33 +151,24 @@ def test_follower_requests_a_digest_if_the_leader_does_not(tmp_path):
     assert node.commit_proposals()[0] == "digest"
 
 
-def test_node_is_ready_once_feature_level_reaches_oldest_members_maximum(tmp_path):
-    node = Follower(tmp_path)
-    node.report_digest({2: 3, 3: 2})
-    assert not node.kv.ready
-    node.write("raise_feature_level", 2)
-    assert node.kv.ready
-
-
 @pytest.mark.parametrize(
-    "keep_level_1",
+    "keep_level",
     [
-        lambda node: node.report_digest({2: 1}),
+        lambda node: node.report_digest({2: MIN_FEATURE_LEVEL}),
         lambda node: node.write("put", HOLD_FEATURE_LEVEL_KEY, b"1"),
-        lambda node: node.write("put", "/danube-raft/counters/wait", b"1"),
         lambda node: node.commit(batch(2, b"")._replace(stamp_ms=MAX_NEW_CLUSTER_AGE_MS)),
     ],
-    ids=["member of 0.1.0", "level held", "keys in reserved prefix", "rolling upgrade"],
+    ids=["member of 0.11.0", "level held", "rolling upgrade"],
 )
-def test_node_is_ready_at_level_1_if_level_cannot_be_raised_soon(tmp_path, keep_level_1):
-    node = Follower(tmp_path)
+def test_node_is_ready_at_lowest_level_if_level_cannot_be_raised_soon(tmp_path, keep_level):
+    node = Follower(tmp_path, MIN_FEATURE_LEVEL)
     assert not node.kv.ready
-    keep_level_1(node)
+    keep_level(node)
     assert node.kv.ready
 
 
 def test_readiness_wait_times_out_and_names_failed_member(tmp_path, caplog):
-    node = Follower(tmp_path)
+    node = Follower(tmp_path, MIN_FEATURE_LEVEL)
     node.report_digest({2: FEATURE_LEVEL})
     node.commit_proposals()
     assert (node.kv.ready, node.kv.report(node.now)["level_awaits"]) == (False, "h3:1 (node 3)")
@@ -146,9 +182,12 @@ def test_readiness_wait_times_out_and_names_failed_member(tmp_path, caplog):
 
 @pytest.mark.parametrize("outcome", ["confirms", "is replaced"])
 def test_auth_enable_waits_until_every_member_confirms_feature_level(tmp_path, outcome):
-    node = follower_raised_from_level_2(tmp_path, 4)
+    node = Follower(tmp_path)
+    for write in (("raise_feature_level", 2), ("raise_feature_level", MIN_FEATURE_LEVEL), *ADD_ROOT):
+        node.write(*write)
+    assert "confirm_feature_level" in node.commit_proposals()
     node.write("confirm_feature_level", node_id=2)
-    assert "waiting for h3:1 (node 3) to confirm feature level 4" in node.enable_auth(1)
+    assert "waiting for h3:1 (node 3) to confirm feature level 9" in node.enable_auth(1)
     assert not node.machine.users.accounts.is_enabled
     if outcome == "confirms":
         node.write("confirm_feature_level", node_id=3)
@@ -156,94 +195,3 @@ def test_auth_enable_waits_until_every_member_confirms_feature_level(tmp_path, o
         node.commit(members(node.machine.applied_index + 1, 1, 2, 4))
     assert not node.enable_auth(2)
     assert node.machine.users.accounts.is_enabled
-
-
-def test_auth_enable_at_level_3_ignores_earlier_digest_reports(tmp_path):
-    node = Follower(tmp_path)
-    node.write("raise_feature_level", 2)
-    earlier_digest = node.write("digest")
-    for write in (("raise_feature_level", 3), *ADD_ROOT):
-        node.write(*write)
-    node.write("digest_report", earlier_digest, FORMAT, bytes(32), 3, node_id=3)
-    node.advance(20)
-    node.commit_proposals()
-    assert "h1:1 (node 1), h2:1 (node 2), h3:1 (node 3)" in node.enable_auth(1)
-    assert node.machine.digests.requested_index > earlier_digest
-    node.report_digest({2: 3})
-    node.commit_proposals()
-    assert "waiting for h3:1 (node 3) to" in node.enable_auth(2)
-    node.report_digest({3: 3})
-    assert not node.enable_auth(3)
-
-
-def test_node_proposes_confirmation_when_feature_level_rises_from_3_to_4(tmp_path):
-    node = follower_raised_from_level_2(tmp_path, 3)
-    node.write("raise_feature_level", 4)
-    assert "confirm_feature_level" in node.commit_proposals()
-    assert node.machine.unconfirmed_members == {2, 3}
-
-
-def test_auth_enable_waits_for_member_that_missed_two_level_raises(tmp_path):
-    node = Follower(tmp_path)
-    first_digest, second_digest = 3, 8
-    # Node 3 is partitioned before the rise to level 3, and node 2 is upgraded after it.
-    log = (
-        (2, "raise_feature_level", 2),
-        (2, "digest"),
-        (1, "digest_report", first_digest, FORMAT, bytes(32), 4),
-        (2, "digest_report", first_digest, FORMAT, bytes(32), 3),
-        (3, "digest_report", first_digest, FORMAT, bytes(32), 4),
-        (2, "raise_feature_level", 3),
-        (2, "digest"),
-        (2, "digest_report", second_digest, FORMAT, bytes(32), 4),
-    )
-    node.receive_from_consensus(node.kv.replica.role._replace(role="leader", leader_id=1))
-    # The new leader replays the entries of an earlier boot epoch, and then processes the reports.
-    node.commit(*(batch(index, payload(*write), (sender, 0, index)) for index, (sender, *write) in enumerate(log, 2)))
-    assert "raise_feature_level" in node.commit_proposals()
-    for write in (("confirm_feature_level",), *ADD_ROOT):
-        node.write(*write)
-    node.advance(200)
-    node.commit_proposals()
-    assert "waiting for h3:1 (node 3) to confirm feature level 4" in node.enable_auth(1)
-
-
-@pytest.mark.parametrize(("level", "confirmation"), [(3, "digest_report"), (4, "confirm_feature_level")])
-def test_node_confirms_level_only_after_its_anonymous_writes_commit(tmp_path, level, confirmation):
-    node = Follower(tmp_path)
-    node.write("raise_feature_level", 2)
-    node.send_and_run("put", 1, "/a", b"1", envelope=ANONYMOUS_CLIENT)
-    (delayed_proposal,) = node.pop_sent(local.Propose)
-    node.write("raise_feature_level", level)
-    node.report_digest({})
-    assert not any(confirmation.encode() in proposal.payload for proposal in node.pop_sent(local.Propose))
-    node.commit_proposal(delayed_proposal)
-    node.report_digest({})
-    assert confirmation in node.commit_proposals()
-
-
-@pytest.mark.parametrize("command", [("put", "/a", b"1"), ("quota_set", 1 << 30)])
-def test_joining_node_rejects_anonymous_writes_below_level_3(tmp_path, command):
-    node = Follower(tmp_path, node_ids=(2, 3))
-    node.write("raise_feature_level", 2)
-    node.send_and_run(command[0], 1, *command[1:], envelope=ANONYMOUS_CLIENT)
-    assert [status for status, *_ in node.replies(1)] == [errors.NoLeader.code]
-
-
-# ---------------------------------------------------------------- leases below level 4
-
-
-@pytest.mark.parametrize("level", [2, 3])
-@pytest.mark.parametrize("command", [("lease_keep_alive", (1,)), ("lease_revoke", 1), ("lease_time_to_live", 1, True)])
-def test_lease_key_permissions_are_checked_on_receipt_below_feature_level_4(tmp_path, level, command):
-    node = AuthenticatedKv(tmp_path)
-    node.machine.set_feature_level(level)
-    key = node.add_user("app", write=("/a",))
-    node.send_and_run("lease_grant", 1, 60_000, key=key)
-    node.send_and_run("lock", 2, "/a/lock", 1, key=key)
-    node.settle()
-    for number, path, status in ((3, "/b", errors.PermissionDenied.code), (4, "/a", 0)):
-        node.write("user_set", "app", (), (path,))
-        node.send_and_run(command[0], number, *command[1:], key=key)
-        node.settle()
-        assert node.replies(number)[0][0] == status

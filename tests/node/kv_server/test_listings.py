@@ -89,7 +89,6 @@ def test_lock_list_is_rejected_before_catch_up(tmp_path):
 def test_lease_list_page_ends_before_the_next_range_of_ids():
     """A 0.1.0 client cannot request a page beyond that ID. Backups use lease 2^53, and etcd clients higher IDs."""
     node = node_with_leases(1)
-    node.machine.feature_level = 3
     for lease in (MAX_INTEGER, 2**63 - 1, MAX_LEASE_ID):
         assert node.call("lease_grant", 60_000, lease)[0] == 0
     pages = [[row[0] for row in node.call("lease_list", first)[2]] for first in (0, 2, MAX_INTEGER, 2**63)]

@@ -5,8 +5,9 @@ import logging
 import pytest
 
 from danube_raft.config import Config, load
-from danube_raft.errors import ConfigInvalid, ProtocolVersion
-from danube_raft.node.kv_server.cluster.quota import CHECK_INTERVAL_MS, FEATURE_LEVEL_WAIT_MS
+from danube_raft.errors import ConfigInvalid
+from danube_raft.kv.limits import FEATURE_LEVEL
+from danube_raft.node.kv_server.cluster.quota import CHECK_INTERVAL_MS
 from danube_raft.wire import local
 from danube_raft.wire.commands import NAME
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
@@ -18,17 +19,16 @@ MIB = 1 << 20
 
 
 class Member(SteppedKv):
-    """Node 1 of a cluster at feature level 3."""
+    """Node 1 of a cluster of two."""
 
     def __init__(self, directory, quota_bytes, **settings):
         super().__init__(directory, NO_AUTOMATIC_SNAPSHOTS, quota_bytes=quota_bytes, **settings)
         self.serve()
         self.commit(members(1, 1, 2))
-        self.write("raise_feature_level", 3)
 
-    def write(self, op, *arguments, node_id=2, stamp_ms=0):
+    def write(self, op, *arguments):
         index = self.machine.applied_index + 1
-        self.commit(batch(index, payload(op, *arguments), (node_id, 0, index))._replace(stamp_ms=stamp_ms))
+        self.commit(batch(index, payload(op, *arguments), (2, 0, index)))
 
     def commit_proposals(self):
         """Commit all that this node proposes within one check interval, and return the operations."""
@@ -47,24 +47,17 @@ def quota_warnings(caplog):
     ]
 
 
-def test_setting_warns_below_level_4_and_is_stored_after_the_rise(tmp_path, caplog):
-    node = Member(tmp_path, 5 * MIB)
-    node.write("put", "/a", b"", stamp_ms=FEATURE_LEVEL_WAIT_MS)
+def test_setting_is_stored_once_after_the_rise_of_the_level(tmp_path, caplog):
+    node = Member(tmp_path, 16 << 30, feature_level=4)
     assert "quota_init" not in node.commit_proposals()
-    (warning,) = quota_warnings(caplog)
-    assert "takes effect at feature level 4" in warning
-    node.send_and_run("quota_set", 1, MIB)
-    assert node.replies(1)[0][0] == ProtocolVersion.code
-    node.write("raise_feature_level", 4)
+    node.write("raise_feature_level", FEATURE_LEVEL)
     assert "quota_init" in node.commit_proposals()
     assert "quota_init" not in node.commit_proposals()
-    assert (node.machine.quota_bytes, quota_warnings(caplog)) == (5 * MIB, [warning])
+    assert (node.machine.quota_bytes, quota_warnings(caplog)) == (16 << 30, [])
 
 
 def test_node_is_not_ready_until_its_setting_is_stored(tmp_path):
     node = Member(tmp_path, 5 * MIB)
-    node.write("raise_feature_level", 4)
-    node.write("confirm_feature_level", node_id=1)
     assert not node.kv.ready
     node.commit_proposals()
     assert node.kv.ready
@@ -72,7 +65,6 @@ def test_node_is_not_ready_until_its_setting_is_stored(tmp_path):
 
 def test_lost_proposal_of_the_setting_is_retried(tmp_path):
     node = Member(tmp_path, 5 * MIB)
-    node.write("raise_feature_level", 4)
     for _ in range(MAX_REQUEST_DURATION_MS // CHECK_INTERVAL_MS + 2):
         node.advance(CHECK_INTERVAL_MS)
     node.pop_sent(local.Propose)
@@ -81,7 +73,6 @@ def test_lost_proposal_of_the_setting_is_retried(tmp_path):
 
 def test_differing_setting_warns_once_for_each_stored_quota(tmp_path, caplog):
     node = Member(tmp_path, 5 * MIB)
-    node.write("raise_feature_level", 4)
     node.write("quota_init", 7 * MIB)
     for quota_bytes, warning_count in ((7 * MIB, 1), (7 * MIB, 1), (5 * MIB, 1), (9 * MIB, 2)):
         node.commit_proposals()
@@ -94,12 +85,9 @@ def test_differing_setting_warns_once_for_each_stored_quota(tmp_path, caplog):
 
 @pytest.mark.parametrize("stored_bytes", [2 * MIB, 5 * MIB, 7 * MIB])
 def test_set_quota_at_start_replaces_the_quota_only_once(tmp_path, stored_bytes):
-    node = Member(tmp_path, 5 * MIB, set_quota_at_start=True)
-    index = node.machine.applied_index
-    node.commit(
-        batch(index + 1, payload("raise_feature_level", 4), (2, 0, index + 1)),
-        batch(index + 2, payload("quota_init", stored_bytes), (2, 0, index + 2)),
-    )
+    node = Member(tmp_path, 5 * MIB, feature_level=4, set_quota_at_start=True)
+    node.write("quota_init", stored_bytes)
+    node.write("raise_feature_level", FEATURE_LEVEL)
     assert ("quota_set" in node.commit_proposals()) == (stored_bytes != 5 * MIB)
     assert node.machine.quota_bytes == 5 * MIB
     node.write("quota_set", 9 * MIB)
@@ -108,23 +96,8 @@ def test_set_quota_at_start_replaces_the_quota_only_once(tmp_path, stored_bytes)
     assert node.machine.quota_bytes == 9 * MIB
 
 
-def test_quota_above_8_gib_waits_for_level_5(tmp_path):
-    node = Member(tmp_path, 16 << 30, set_quota_at_start=True)
-    node.write("raise_feature_level", 4)
-    for _ in range(2):
-        node.commit_proposals()
-    assert node.machine.quota_bytes == 8 << 30
-    node.send_and_run("quota_set", 1, 9 << 30)
-    assert node.replies(1)[0][0] == ProtocolVersion.code
-    node.write("raise_feature_level", 5)
-    node.advance(MAX_REQUEST_DURATION_MS)
-    node.commit_proposals()
-    assert node.machine.quota_bytes == 16 << 30
-
-
 def test_node_without_the_setting_neither_proposes_nor_warns(tmp_path, caplog):
     node = Member(tmp_path, 0)
-    node.write("raise_feature_level", 4)
     assert "quota_init" not in node.commit_proposals()
     node.write("quota_set", MIB)
     node.commit_proposals()

@@ -7,7 +7,6 @@ from random import Random
 
 import pytest
 
-from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.handler import EXTRA_ATTEMPT, INTERNAL_IDENTITY_PREFIX, SUPERUSER, Credentials, pack_caller
 from danube_raft.node.kv_server.clients import request_log
 from danube_raft.wire import local
@@ -22,9 +21,7 @@ HASH = b"$2a$10$the-hash"
 @pytest.fixture
 def node(tmp_path, caplog):
     caplog.set_level(logging.INFO, "danube_raft")
-    node = AuthenticatedKv(tmp_path, delete_max_keys=30, etcd_token_ttl_ms=3_600_000)
-    node.machine.set_feature_level(FEATURE_LEVEL)
-    return node
+    return AuthenticatedKv(tmp_path, delete_max_keys=30, etcd_token_ttl_ms=3_600_000)
 
 
 def logged(caplog, event, *names):

@@ -7,6 +7,7 @@ import pytest
 
 from danube_raft.errors import Compacted, DiskFailed, StateLost, Uncertain
 from danube_raft.kv.gc_tuning import gc_paused
+from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles
 from danube_raft.node.kv_server.catch_up import FIRST_READ_INDEX_ID
 from danube_raft.storage.entry_format import ZERO_CHAIN_HASH
@@ -45,7 +46,7 @@ def test_install_replaces_state_and_later_entries_apply(tmp_path):
     install(node, machine)
     assert [type(message) for _, message in node.sent[:2]] == [local.SnapshotDone, local.Applied]
     assert node.pop_sent(local.SnapshotDone)[0].index == 20
-    assert node.pop_sent(local.Applied)[0] == local.Applied(20)
+    assert node.pop_sent(local.Applied)[0] == local.Applied(20, FEATURE_LEVEL)
     node.commit(*puts(19, 22))
     for entry in puts(21, 22):
         machine.apply(entry)
@@ -102,7 +103,7 @@ def test_install_of_older_snapshot_keeps_newer_state(tmp_path):
     install(node, plant_leader_snapshot(tmp_path, *puts(1, 20)))
     (snapshot_done,) = node.pop_sent(local.SnapshotDone)
     assert (snapshot_done.index, snapshot_done.stamp_ms) == (20, 200)
-    assert set(node.pop_sent(local.Applied)) == {local.Applied(30)}
+    assert set(node.pop_sent(local.Applied)) == {local.Applied(30, FEATURE_LEVEL)}
     node.commit(*puts(31, 31))
     assert encode_snapshot(node.machine) == encode_snapshot(plant_leader_snapshot(tmp_path / "other", *puts(1, 31)))
 

@@ -2,21 +2,18 @@
 
 import pytest
 
-from danube_raft.errors import NoLeader, PermissionDenied, ProtocolVersion
-from danube_raft.kv.limits import FEATURE_LEVEL
+from danube_raft.errors import NoLeader, PermissionDenied
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import LOGIN_CREDENTIAL_PREFIX, key_of_user
 from danube_raft.node.kv_server.clients.tokens import Tokens
 from danube_raft.offline.recover import read_snapshot
 from danube_raft.wire import local
-from danube_raft.wire.codec import unpack
-from danube_raft.wire.commands import ARGUMENTS
 from danube_raft.wire.declarations import WRITE
 from danube_raft.wire.operations import OPERATIONS
 from tests.support.compatibility.wire_samples import REQUESTS
 from tests.support.etcd.etcd_files import write_snapshot_file
 from tests.support.kv.kv_snapshots import encode_snapshot
-from tests.support.stepped.authenticated_kv import ADMIN, KEYS, AuthenticatedKv
+from tests.support.stepped.authenticated_kv import KEYS, AuthenticatedKv
 from tests.support.stepped.stepped_kv import CLUSTER_ID, FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, members
 from tests.support.storage.saved_snapshots import save_snapshot
 
@@ -29,7 +26,6 @@ BACKUP_KEY = "backup".ljust(40, "x")
 def node(tmp_path):
     node = AuthenticatedKv(tmp_path / "node")
     node.commit(members(1, 1))
-    node.write("raise_feature_level", FEATURE_LEVEL)
     node.write("user_create", "root", b"$2a$10$the-hash", TOKEN_SECRET)
     node.write("user_grant_role", "root", "root")
     node.add_user("backup")
@@ -94,15 +90,3 @@ def test_restarted_node_checks_permission_without_quorum(node, tmp_path):
     restarted.send_and_run("snapshot_take", 3, key=plain_key, consistency="stale")
     restarted.send_and_run("snapshot_chunk", 4, snapshot.index, snapshot.term, 0, key=plain_key, consistency="stale")
     assert [restarted.replies(request_id)[0][0] for request_id in range(1, 5)] == [0, *[NoLeader.code] * 3]
-
-
-def test_level_3_proposes_only_what_release_0_3_applies(tmp_path):
-    node = AuthenticatedKv(tmp_path)
-    node.machine.set_feature_level(3)
-    node.send_and_run("user_set", 1, "backup", (), (), False, True, key=ADMIN)
-    assert [status for status, *_ in node.replies(1)] == [ProtocolVersion.code]
-    node.send_and_run("user_set", 2, "app", (), (), False, False, key=ADMIN)
-    (proposal,) = node.pop_sent(local.Propose)
-    assert [command[ARGUMENTS:] for command in unpack(proposal.payload)] == [("app", (), (), False)]
-    node.write("user_set", "app", (), ())
-    assert node.machine.users.by_name["app"].to_json() == b'{"admin": false, "keys": {}, "read": [], "write": []}'

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from danube_raft.errors import DiskFailed, NoLeader, StateLost
+from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.kv_server.background.job_worker import JobFailure
 from danube_raft.node.kv_server.catch_up import FIRST_READ_INDEX_ID
@@ -39,7 +40,7 @@ def test_startup_only_lists_snapshots_until_consensus_chooses_one(tmp_path):
     assert [message for edge, message in node.sent if edge == CONSENSUS] == [local.SnapshotsFound(())]
     node.sent.clear()
     node.receive_from_consensus(local.LoadSnapshot(0, 0))
-    assert node.sent == [(CONSENSUS, local.Applied(0))]
+    assert node.sent == [(CONSENSUS, local.Applied(0, FEATURE_LEVEL))]
 
 
 def test_missing_snapshot_directory_yields_no_candidates(tmp_path):
@@ -62,7 +63,7 @@ def test_node_loads_snapshot_chosen_by_consensus(tmp_path):
         chain(20),
         200,
     )
-    assert node.pop_sent(local.Applied) == [local.Applied(20)]
+    assert node.pop_sent(local.Applied) == [local.Applied(20, FEATURE_LEVEL)]
     assert node.settled == 1
     node.commit(*puts(21, 25))
     assert encode_snapshot(node.machine) == encode_snapshot(machine_after(*puts(1, 25)))

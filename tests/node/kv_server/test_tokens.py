@@ -4,7 +4,6 @@ import pytest
 
 from danube_raft.config import load
 from danube_raft.errors import PermissionDenied, Unauthenticated
-from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.users import LOGIN_CREDENTIAL_PREFIX, key_of_user, password_credential_id
 from danube_raft.node.handler import NEW_WATCH, RESUMED_WATCH, SUPERUSER, Credentials, pack_caller
 from danube_raft.node.kv_server.clients.access import NO_CREDENTIALS_PLACEHOLDER_KEY
@@ -22,7 +21,6 @@ NEXT_KEY = ClusterKey(b"d" * 32, b"a" * 32)
 @pytest.fixture
 def node(tmp_path):
     node = AuthenticatedKv(tmp_path)
-    node.machine.set_feature_level(FEATURE_LEVEL)
     node.write("user_create", "root", HASH, b"s" * 32)
     node.write("user_grant_role", "root", "root")
     return node

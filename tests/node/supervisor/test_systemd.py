@@ -66,15 +66,6 @@ def test_ready_notification_waits_for_etcd_port(tmp_path, systemd):
             socket.create_connection(address).close()
 
 
-def test_node_at_feature_level_1_is_ready_without_etcd_port(tmp_path, systemd):
-    """A rolling upgrade would otherwise stop at its first node."""
-    (port,) = free_ports(1)
-    with RealNode(tmp_path / "data", progress_ms=100, etcd_listen=f"127.0.0.1:{port}").hold_level_1() as node:
-        receive_until(systemd, "READY=1")
-        with node.store() as store:
-            assert store.status()["feature_level"] == 1
-
-
 def test_ready_notification_is_retried_if_systemd_queue_is_full(systemd):
     sender = Systemd()
     for now in range(0, 1_000_000, 1_000):

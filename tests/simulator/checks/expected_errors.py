@@ -21,8 +21,6 @@ from tests.simulator.checks.facts import (
 )
 from tests.simulator.settings import (
     ACCESS_KEY_OWNER_COUNT,
-    FEATURE_LEVEL_CLIENT_COUNT,
-    FIRST_FEATURE_CLIENT_NUMBER,
     REVOKING_ADMIN_CLIENT_NUMBER,
 )
 
@@ -71,9 +69,6 @@ class ExpectedErrors:
             return
         operation = fact.operation
         error_name = operation.error.partition(":")[0]
-        is_feature_level_client = (
-            FIRST_FEATURE_CLIENT_NUMBER <= operation.client < FIRST_FEATURE_CLIENT_NUMBER + FEATURE_LEVEL_CLIENT_COUNT
-        )
         if error_name == "Compacted" and operation.requested_revision is not None:
             return
         if error_name == "NoSpace" and operation.kind in self._ops_that_may_fail_with_no_space:
@@ -89,8 +84,6 @@ class ExpectedErrors:
             # The key's owner has already been given this key.
             return
         if error_name == "InvalidArgument" and operation.key.startswith("/ttl/") and _omits_lease(operation):
-            return
-        if error_name == "ProtocolVersion" and is_feature_level_client:
             return
         if error_name and error_name not in ALLOWED_ERRORS:
             raise Violation(f"a client received an unexpected error: {operation}")

@@ -15,10 +15,8 @@ from contextlib import suppress
 import psutil
 
 from danube_raft import MetadataStore, Node
-from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.warm_cli import WarmProcess, run_warm
-from tests.support.stepped.stepped_kv import machine_after, members, plant_snapshot, put
 
 WAIT_S = 40.0
 START_S = 60.0
@@ -135,16 +133,6 @@ class RealNode:
                 env={**self.environment, **self.release},
             )
         return self.process
-
-    def hold_level_1(self):
-        """Create the data directory of a cluster that is held at feature level 1. Returns the node."""
-        machine = machine_after(members(1, 1), put(2, HOLD_FEATURE_LEVEL_KEY, b"true"))
-        directory = self.data_dir.with_suffix(".saved")
-        plant_snapshot(directory, machine)
-        (file,) = directory.glob("*.snap")
-        addresses = "--raft-listen", self.raft_endpoint, "--client-listen", self.endpoint
-        self.run("node", "recover", "--data-dir", str(self.data_dir), *addresses, "--from", str(file), check=True)
-        return self
 
     def start(self):
         self.spawn()

@@ -4,6 +4,7 @@ from collections import Counter
 from dataclasses import replace
 
 from danube_raft.config import Config
+from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.machine import Machine
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.handler import CLIENTS, CONSENSUS, FromClient, OpenPort
@@ -62,6 +63,16 @@ def puts(first, last):
     return [put(index, f"/k{index % 5}", b"%100d" % index) for index in range(first, last + 1)]
 
 
+class LeveledFiles(SnapshotFiles):
+    """An empty state starts at `feature_level`, so that a test's log needs no entry that raises the level."""
+
+    def load(self, index, term):
+        machine = super().load(index, term)
+        if index == 0:
+            machine.set_feature_level(self.feature_level)
+        return machine
+
+
 class SteppedKv(SteppedHandler):
     """One boot of a node's kv-server. A later boot may reuse the directory."""
 
@@ -75,6 +86,7 @@ class SteppedKv(SteppedHandler):
         store=None,
         read_only=False,
         keys=None,
+        feature_level=FEATURE_LEVEL,
         **settings,
     ):
         config = replace(config, **settings)
@@ -82,7 +94,8 @@ class SteppedKv(SteppedHandler):
         self.settled = 0
         self.store = SnapshotDir(directory, CLUSTER_ID) if store is None else store
         boot = Boot(config, Identity(node_id, CLUSTER_ID, boot_epoch), None, 3, read_only, keys=keys)
-        files = SnapshotFiles(self.store, self.counters, on_state_loaded=self._settle, read_only=read_only)
+        files = LeveledFiles(self.store, self.counters, on_state_loaded=self._settle, read_only=read_only)
+        files.feature_level = feature_level
         self.kv = KvServer(boot, self.counters, files, create_job)
         super().__init__(self.kv)
         self.tick()
@@ -149,8 +162,9 @@ class SteppedKv(SteppedHandler):
         return [(meta.index, meta.term) for meta in self.store.list_snapshots().candidates]
 
 
-def machine_after(*entries):
+def machine_after(*entries, feature_level=FEATURE_LEVEL):
     machine = Machine()
+    machine.set_feature_level(feature_level)
     for entry in entries:
         machine.apply(entry)
     return machine

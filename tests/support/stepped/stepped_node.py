@@ -10,6 +10,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from danube_raft.config import Config
+from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.consensus.handler import Consensus
 from danube_raft.node.handler import (
@@ -35,6 +36,8 @@ from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.node.system.host import Host
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request, unpack_replies
+from danube_raft.wire.cluster_operations import RaiseFeatureLevelOp
+from danube_raft.wire.features import MIN_FEATURE_LEVEL
 from tests.simulator.memory_files import MemoryDirectory, MemoryMark, MemorySnapshots
 from tests.simulator.memory_log import MemoryLog
 
@@ -82,6 +85,10 @@ class SteppedNode:
         self._random = random.Random(seed)
         self._next_request = 1
         self.boot()
+        if self.machine.feature_level == MIN_FEATURE_LEVEL:
+            # The digest that raises the level further would need the clock to advance.
+            self.kv.writes.propose(RaiseFeatureLevelOp(FEATURE_LEVEL))
+            self.settle()
 
     def boot(self):
         """Start all three handlers under the next boot epoch."""

@@ -49,8 +49,6 @@ RECOVERY_LOG_DELAY_MS = 5_000
 """The end of a shortage is logged after this delay, so that a store that hovers at its capacity does not flood the
 log."""
 UNLIMITED_BYTES = 1 << 62
-FEATURE_LEVEL_WAIT_MS = 30_000
-"""Cluster time after which a quota that is not stored counts as the default. A new cluster stores it well before."""
 
 log = logging.getLogger("danube_raft.space")
 
@@ -204,9 +202,7 @@ class MemoryMonitor(Service):
 
     def _is_quota_known(self) -> bool:
         """Whether the state has the cluster's quota, rather than a default that the setting is about to replace."""
-        machine = self._replica.machine
-        awaits_setting = self._replica.config.quota_bytes and not machine.stored_quota_bytes
-        return not awaits_setting or machine.cluster_ms >= FEATURE_LEVEL_WAIT_MS
+        return not self._replica.config.quota_bytes or self._replica.machine.stored_quota_bytes > 0
 
     def _log_changes(self, now: int) -> None:
         if self._limit is not None and self._is_quota_known():

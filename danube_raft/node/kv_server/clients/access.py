@@ -20,7 +20,6 @@ returns NoLeader in place of an authentication or permission error, so that the 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unauthenticated
 from danube_raft.kv.lease_access import LeaseAccess
@@ -50,11 +49,10 @@ from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
 from danube_raft.node.sender import MAX_TEXT_CHARS, THIS_NODE, Sender
 from danube_raft.node.system.host import UNIX_PEER_HOST
-from danube_raft.wire import features, permissions
+from danube_raft.wire import permissions
 from danube_raft.wire.client import CLIENT_ID, OP, SERIAL, needs_deduplication_serial, parse_operation
-from danube_raft.wire.commands import ANONYMOUS, NO_SENDER, Command, pack_sender, to_authenticated_command, to_command
+from danube_raft.wire.commands import ANONYMOUS, Command, pack_sender, to_authenticated_command, to_command
 from danube_raft.wire.credentials import NodeKeys
-from danube_raft.wire.declarations import Operation
 from danube_raft.wire.entry import unpack_configuration
 from danube_raft.wire.permissions import RequiredPermission
 from danube_raft.wire.status import NodeDiagnostics
@@ -70,7 +68,6 @@ NO_ACCESS_USER = User()
 MEMBER_CREDENTIAL = UserCredential("", "", EffectivePermissions())
 NO_CREDENTIALS_PLACEHOLDER_KEY = "~none"
 """Placeholder key for an etcd client that must present credentials but has not. It belongs to no user."""
-_LEASE_OPERATIONS = frozenset(("lease_keep_alive", "lease_revoke", "lease_time_to_live"))
 _UNAUTHENTICATED_MESSAGES = {
     None: (
         "unknown access key: it was removed or belongs to another cluster, or the name in the certificate matches no "
@@ -132,9 +129,6 @@ class Access(Service):
 
         An envelope counts only on the internal port, so that not even an admin can write under another name or host.
         """
-        if self._replica.machine.feature_level < features.AUDIT:
-            return NO_SENDER
-
         envelope = message.envelope
         host = message.host
         if len(envelope) > 2 and envelope[0].startswith(INTERNAL_IDENTITY_PREFIX):
@@ -287,8 +281,6 @@ class Access(Service):
         op_name = fields[OP]
         missing_permission = key_owner.find_missing_permission(op)
         if missing_permission is None:
-            if op_name in _LEASE_OPERATIONS and self._replica.machine.feature_level < features.LEASE_KEY_PERMISSIONS:
-                self._check_lease_keys(op, request, key_owner)
             return
 
         # The retry of a write that was applied before the permissions changed gets its cached result from the state
@@ -306,15 +298,6 @@ class Access(Service):
         message = _format_denial(key_owner, self._user_record(key_owner), op_name, missing_permission)
         raise self._record_denial("permission_denied", PermissionDenied(message))
 
-    def _check_lease_keys(self, op: Operation[Any], request: ClientRequest, key_owner: UserCredential) -> None:
-        """Check a lease's keys on arrival, because replicas lack `features.LEASE_KEY_PERMISSIONS`."""
-        if key_owner.permissions.admin:
-            return
-        try:
-            self._lease_access(request, features.LEASE_KEY_PERMISSIONS).check_request(op)
-        except PermissionDenied as error:
-            raise self._record_denial("permission_denied", error) from None
-
     def find_lease(self, request: ClientRequest, lease_id: int) -> LeaseState | None:
         """Return a lease of the current state, if it is visible to the sender."""
         machine = self._replica.machine
@@ -323,20 +306,15 @@ class Access(Service):
             return machine.leases.get(lease_id)
         if key_owner is MEMBER_CREDENTIAL:
             return None
-        return self._lease_access(request, machine.feature_level).find(lease_id, None)
-
-    def _lease_access(self, request: ClientRequest, level: int) -> LeaseAccess:
-        machine = self._replica.machine
-        return LeaseAccess(machine.leases, machine.users, (request.key, 0), level, machine.history.report_progress)
+        lease_access = LeaseAccess(
+            machine.leases, machine.users, (request.key, 0), machine.feature_level, machine.history.report_progress
+        )
+        return lease_access.find(lease_id, None)
 
     def build_command(self, request: ClientRequest) -> Command:
-        """Build the command for a write.
-
-        It omits the access key for the cluster's admin and, below feature level 3, for anonymous clients.
-        """
+        """Build the command for a write. It omits the access key for the cluster's admin."""
         feature_level = self._replica.machine.feature_level
-        is_unnamed = request.key == ANONYMOUS and feature_level < features.ACCOUNTS
-        if is_unnamed or self.authenticate(request.key) is ADMIN_CREDENTIAL:
+        if self.authenticate(request.key) is ADMIN_CREDENTIAL:
             return to_command(request.fields, feature_level)
         return to_authenticated_command(request.fields, request.key, feature_level)
 

@@ -34,7 +34,6 @@ from danube_raft.node.kv_server.background.job_worker import ABANDONED, JobFailu
 from danube_raft.node.kv_server.background.jobs import Job, JobService
 from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.clients.requests import ClientRequest
-from danube_raft.node.kv_server.cluster.level_confirmation import LevelConfirmation
 from danube_raft.node.kv_server.cluster.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.data.writes import WriteService
 from danube_raft.node.kv_server.service import Replica, Service
@@ -79,12 +78,10 @@ class DigestService(Service):
         snapshot_dir: SnapshotDir,
         jobs: JobService,
         level_raiser: LevelRaiser,
-        level_confirmation: LevelConfirmation,
     ) -> None:
         self._replica = replica
         self._write_service = write_service
         self._level_raiser = level_raiser
-        self._level_confirmation = level_confirmation
         self._snapshot_dir = snapshot_dir
         self._jobs = jobs
         self._hash_job: Job | None = None
@@ -152,7 +149,6 @@ class DigestService(Service):
         for index in self._replica.machine.digests.pop_indexes_with_new_reports():
             self._compare_digest_reports(index)
             self._level_raiser.record_reports(index)
-            self._level_confirmation.record_reports(index)
         if now >= self._next_digest_request_at:
             self._last_digest_request_at = now
             self._has_requested_digest = True
@@ -177,10 +173,9 @@ class DigestService(Service):
                 index,
                 MAX_RETAINED_DIGESTS - 1,
             )
-        if self._level_confirmation.can_report_digest():
-            self._write_service.propose(
-                DigestReportOp(index=index, format=FORMAT, sha256=outcome, feature_level=limits.FEATURE_LEVEL)
-            )
+        self._write_service.propose(
+            DigestReportOp(index=index, format=FORMAT, sha256=outcome, feature_level=limits.FEATURE_LEVEL)
+        )
 
     def _compare_digest_reports(self, index: int, *, wait_for_reports: bool = True) -> None:
         machine = self._replica.machine

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from danube_raft.node.kv_server.data.writes import WriteService
 from danube_raft.node.kv_server.service import Replica, Service
-from danube_raft.wire import features
 from danube_raft.wire.cluster_operations import AnnounceOp
 from danube_raft.wire.commands import build_command
+from danube_raft.wire.features import MIN_FEATURE_LEVEL
 
 ETCD_URL_CHECK_INTERVAL_MS = 1_000
 """Interval between checks until the replicated state has this node's current address."""
@@ -41,11 +41,8 @@ class EtcdUrlAnnouncer(Service):
         if is_url_announced and is_announced_as_exposed == is_reachable_without_key:
             return
 
-        if role.is_member and self._replica.leader_id:
-            if machine.feature_level >= features.ACCOUNTS:
-                self._write_service.propose_command(
-                    build_command(AnnounceOp(self._etcd_url, is_reachable_without_key), min_count=2)
-                )
-            elif machine.feature_level >= features.ETCD_PORT and not is_url_announced:
-                self._write_service.propose(AnnounceOp(self._etcd_url))
+        if role.is_member and self._replica.leader_id and machine.feature_level >= MIN_FEATURE_LEVEL:
+            self._write_service.propose_command(
+                build_command(AnnounceOp(self._etcd_url, is_reachable_without_key), min_count=2)
+            )
         self.wake(now + ETCD_URL_CHECK_INTERVAL_MS)

@@ -156,7 +156,7 @@ class StatusService(Service):
         }
 
     def _add_announced_urls(self, consensus_status: ConsensusStatus) -> ConsensusStatus:
-        """Fill in the client URL of each member that has no row, which is the case below feature level 4."""
+        """Fill in the client URL of each member that has no row."""
         if "etcd_members" not in consensus_status:
             return {}
         urls = self._replica.machine.etcd_urls
