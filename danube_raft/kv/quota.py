@@ -12,20 +12,13 @@ from typing import Any
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.locks import waiter_key
-from danube_raft.wire import features
 from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.key_operations import PutWithTtlOp
 from danube_raft.wire.lease_operations import LockOp
-from danube_raft.wire.limits import LEVEL_4_MAX_QUOTA_BYTES
 from danube_raft.wire.records import LEASE, VALUE
 from danube_raft.wire.transactions import STEP_NAME, STEPS, TXN, Branch, TxnOp, parse_nested_txn
 from danube_raft.wire.user_operations import UserCopiesOp
-
-
-def clamp_quota(quota_bytes: int, feature_level: int) -> int:
-    """Return the closest quota that all members of a cluster at `feature_level` accept."""
-    return quota_bytes if feature_level >= features.ETCD_QUOTA else min(quota_bytes, LEVEL_4_MAX_QUOTA_BYTES)
 
 
 def needs_space(history: History, leases: Leases, op: Operation[Any]) -> bool:

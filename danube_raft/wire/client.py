@@ -85,8 +85,6 @@ UNCONFIRMED_FEATURE_LEVEL = "unconfirmed level"
 """The details of the `Timeout` with which a node rejects `auth_enable` until all members have confirmed the level."""
 LOST_FILE = "lost file"
 """The details of the `NoSpace` with which a node rejects writes after a file of its store was removed."""
-LARGE_REQUEST_BELOW_LEVEL = "large request"
-"""The details of the `ProtocolVersion` for a write that needs `features.LARGE_REQUESTS`."""
 
 SESSION = "session"
 LINEARIZABLE = "linearizable"

@@ -3,7 +3,7 @@
 Nodes of two releases apply the same entries during a rolling upgrade, so whatever changes an entry, its result or a
 snapshot waits until all members support it. Code asks for a feature by name:
 
-    if machine.feature_level >= features.STORED_QUOTA:
+    if machine.feature_level >= features.PUTS_KEEP_TTL:
 
 A released level never changes. A new command, argument, limit or rule of apply gets a row at the open level, which is
 `FEATURE_LEVEL` in `kv/limits.py`. If clients can request it, the kv-server must reject it until then.
@@ -25,26 +25,14 @@ BASE: Final = 1
 # Release 0.2.0.
 RESERVED_KEYS: Final = 2
 """Users and counters are stored below `/danube-raft/`, and clients may write below `/users/` and `/counters/`."""
-BYTE_KEYS: Final = 2
-"""Keys that are not UTF-8."""
-ETCD_LEASES: Final = 2
-"""Lease IDs that the client chooses, up to 2^63, and the list of a lease's keys."""
-ETCD_TRANSACTIONS: Final = 2
-"""Conditions on ranges and with relations, nesting, overlapping deletes, and more arguments, such as `keep_lease`."""
-ETCD_PORT: Final = 2
-"""The etcd port listens, and nodes announce its URL."""
 
 # Release 0.3.0.
 ACCOUNTS: Final = 3
-"""Passwords, roles and `auth_enable`. Commands name anonymous senders, and nodes announce whether they are exposed."""
-ALARMS: Final = 3
+"""Passwords, roles and anonymous senders."""
 CLUSTER_SECTION: Final = 3
 """A snapshot has sections for alarms, accounts, roles and the cluster. The last one holds the etcd URLs."""
 LARGE_TRANSACTIONS: Final = 3
 """The limits of `limits.py` replace the `LEVEL_2_` ones, and a transaction's writes add to the cost of its reads."""
-ETCD_COMPACTION: Final = 3
-"""The arguments `strict` of a compaction and `watchable` of a read in a transaction."""
-NEGATIVE_LEASE_IDS: Final = 3
 CLIENT_VIEW_IN_RESULTS: Final = 3
 """A transaction returns the store's own records as a read does (`kv/reserved.py`)."""
 
@@ -53,29 +41,25 @@ CLIENT_VIEW_IN_CONDITIONS: Final = 4
 """Conditions and sorting see those records as a read does too, including the transaction's own writes."""
 LEASE_KEY_PERMISSIONS: Final = 4
 """Replicas check the permissions for the keys of every lease, including the sender's own."""
-SNAPSHOT_PERMISSION: Final = 4
 OPTIONAL_USER_COPIES: Final = 4
 LEVEL_CONFIRMATION: Final = 4
 """Each member confirms a rise of the level with a command (`node/kv_server/cluster/level_confirmation.py`)."""
 HISTORY_GAPS: Final = 4
 """A transaction cannot read at a revision that a restore has skipped."""
-STORED_QUOTA: Final = 4
 FULL_CLUSTER_SECTION: Final = 4
-"""The cluster section of a snapshot has the state of the four features above."""
-ETCD_MEMBERS: Final = 4
-"""Nodes preserve `Configuration.etcd_members` and `etcd_cluster_id`."""
+"""The cluster section of a snapshot also has the quota, the unconfirmed members and the setting of user copies."""
 
 # Release 0.5.0.
 LOCK_KEY_COLLISIONS: Final = 5
 """A lock request cannot take over the waiter key of another lease."""
 ETCD_QUOTA: Final = 5
-"""The quota counts no more than etcd's database needs (`kv/state.py`), and may exceed `LEVEL_4_MAX_QUOTA_BYTES`."""
+"""The quota counts no more than etcd's database needs (`kv/state.py`)."""
 LARGE_REQUESTS: Final = 5
-"""Requests and transactions above the `DEFAULT_` limits of `limits.py`, on nodes whose settings admit them."""
+"""A transaction with more steps than the default limit may read more (`limits.py`)."""
 
 # Release 0.6.0.
 COUNTER_JUMPS: Final = 6
-"""A recovery also advances the counters that are created later (`new_counter_value`), and `advance_counter` exists."""
+"""A recovery also advances the counters that are created later (`new_counter_value`)."""
 
 # Release 0.7.0.
 EXPIRED_SESSIONS: Final = 7

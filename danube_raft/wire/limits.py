@@ -101,4 +101,3 @@ The lowest outstanding write, whose completion is the only way to raise the low 
 MIN_QUOTA_BYTES = 1 << 20
 MAX_QUOTA_BYTES = 1 << 40
 """The range of the store's quota. The highest quota also stands for none, so that only the memory limits the store."""
-LEVEL_4_MAX_QUOTA_BYTES = 8 << 30

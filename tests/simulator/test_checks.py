@@ -7,7 +7,7 @@ from danube_raft.client.core.watch_protocol import WatchOptions
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import tombstone
 from danube_raft.kv.snapshot import FORMAT
-from danube_raft.wire import local, peer
+from danube_raft.wire import codec, local, peer
 from danube_raft.wire.arguments import USERS_PREFIX
 from danube_raft.wire.client import DELETE_EVENT, FRAME_EVENTS, LINEARIZABLE
 from danube_raft.wire.entry import (
@@ -376,7 +376,7 @@ HISTORY_VIOLATIONS = {
     ),
     "writes at feature level 1": lambda: check_feature_levels([entry(1, 1, payload("delete", "/a"))]),
     "a node of 0.11.0 cannot apply": lambda: check_feature_levels(
-        [entry(1, 1, payload("raise_feature_level", 9)), entry(2, 1, pack([("put", 0, 0, 0, "/a", b"", False)]))]
+        [entry(1, 1, payload("raise_feature_level", 9)), entry(2, 1, codec.pack([("put", 0, 0, 0, "/a", b"", False)]))]
     ),
     "never delivered": lambda: check_watches([WATCH_WITHOUT_EVENTS], event_archive_from_commands(PUT)),
     "serves 3 watches over 2": lambda: check_no_leaked_watches(1, 3, 2),

@@ -220,7 +220,7 @@ class _EtcdProcess:
         while not self._stop_event.is_set():
             status = await self._query_node_status()
             is_about_to_be_listed = status.get("leader_id") and status.get("etcd_member_pending")
-            if status.get("feature_level", features.BASE) >= features.ETCD_PORT and not is_about_to_be_listed:
+            if status.get("feature_level", features.BASE) >= features.MIN_FEATURE_LEVEL and not is_about_to_be_listed:
                 return True
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stop_event.wait(), RETRY_DELAY_S)

@@ -25,7 +25,6 @@ from danube_raft.etcd.files.reader import (
 )
 from danube_raft.etcd.swap.job import DatabaseJob, ReportEvent, report_percent_read, serve_job
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.quota import clamp_quota
 from danube_raft.node.bootstrap.state_time import StateTime
 from danube_raft.node.bootstrap.surviving_state import SurvivingState, write_store
 from danube_raft.node.memory_budget import largest_store_bytes, required_memory_bytes
@@ -119,7 +118,7 @@ def _read_database(task: ConversionTask, report: ReportEvent) -> EtcdFile:
 
 def apply_quota(task: ConversionTask, machine: Machine) -> str:
     """Set the quota of the new cluster. Returns a warning if the state exceeds it."""
-    machine.stored_quota_bytes = clamp_quota(task.quota_bytes or machine.stored_quota_bytes, task.feature_level)
+    machine.stored_quota_bytes = task.quota_bytes or machine.stored_quota_bytes
     if not machine.is_full:
         return ""
     return (

@@ -18,7 +18,7 @@ from danube_raft.node.supervisor.etcd_process import EtcdProcess
 from danube_raft.node.supervisor.out_of_memory import OutOfMemoryDetector
 from danube_raft.node.supervisor.outage_responder import _OutageResponder
 from danube_raft.node.supervisor.view import NodeView, ProcessView
-from danube_raft.wire import client, codec, features, local, peer
+from danube_raft.wire import client, codec, local, peer
 from danube_raft_cli.diagnostics.availability import check_nodes
 from danube_raft_cli.diagnostics.backups import check_backups
 from danube_raft_cli.diagnostics.election_log import merge_election_events
@@ -76,7 +76,7 @@ def exit_report(exit_code, error=None):
     etcd.boot = Mock()
     etcd.monitor(0, lambda *_: child)
     view.count_restart(etcd.monitor(0, None))
-    view.etcd_unready_reason = etcd.unready_reason(features.ETCD_PORT)
+    view.etcd_unready_reason = etcd.unready_reason()
     return view.diagnostics()
 
 

@@ -8,7 +8,7 @@ from danube_raft.client.core.endpoints import MAX_RETRY_BACKOFF_MS, RETRY_BACKOF
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.core.time_limits import BACKOFF_MIN_MS, MAX_ATTEMPT_TIMEOUT_MS
 from danube_raft.wire import client as wire
-from danube_raft.wire import codec, feature_gate
+from danube_raft.wire import codec
 from danube_raft.wire.limits import (
     DEFAULT_MAX_REQUEST_BYTES,
     MAX_REQUEST_BYTES,
@@ -235,23 +235,12 @@ def test_node_specific_rejection_leaves_write_uncertain():
     assert isinstance(driver.run_until_error(), errors.Uncertain)
 
 
-@pytest.mark.parametrize(
-    ("op", "arguments"),
-    [
-        ("put", ("/users/1", b"v")),
-        ("put", (b"\xff", b"v")),
-        ("txn", ((), (("delete", "/a"), ("delete", "/a")), ())),
-    ],
-)
-def test_feature_level_rejection_leaves_write_uncertain(op, arguments):
+def test_protocol_version_error_leaves_write_uncertain():
     """Another node may have applied the write."""
-    driver = CallDriver(op, *arguments, timeout_ms=1_500)
+    driver = CallDriver("put", "/a", b"v", timeout_ms=1_500)
     driver.send()
     driver.wait()
-    request = driver.send()
-    with pytest.raises(errors.Rejected) as rejection:
-        feature_gate.check_write(request, 1)
-    driver.reject(request, rejection.value)
+    driver.reject(driver.send(), errors.ProtocolVersion("unknown argument"))
     assert isinstance(driver.run_until_error(), errors.Uncertain)
 
 
