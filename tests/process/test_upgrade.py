@@ -1,5 +1,6 @@
 """Upgrades from earlier releases: node by node from the latest, and with all nodes stopped from every release."""
 
+import json
 import re
 from contextlib import closing, suppress
 from http.client import HTTPConnection
@@ -24,7 +25,7 @@ from tests.support.compatibility.release import CHECKOUT, OLDEST_AND_NEWEST, loa
 from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_cluster import RealCluster
-from tests.support.nodes.real_node import WAIT_S, until
+from tests.support.nodes.real_node import WAIT_S, RealNode, until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
@@ -118,6 +119,37 @@ def test_data_of_a_release_opens_after_an_upgrade_with_all_nodes_stopped(version
             }
             store.put("/after", 1)
         check_digests(cluster)
+
+
+WRITE_BLOCKING_KEYS = """
+import sys
+from danube_raft import MetadataStore
+
+with MetadataStore([sys.argv[1]], timeout_ms=60_000) as store:
+    store.put("/danube-raft/users/mine", "old")
+    store.put("/kept", store.allocate_monotonic_id("ids"))
+"""
+
+
+def test_store_at_level_1_rises_once_its_blocking_keys_are_exported_and_deleted(tmp_path):
+    old_release = load_release("0.1.0")
+    node = RealNode(tmp_path / "data")
+    node.release = old_release.variables
+    with node:
+        run_script(old_release, tmp_path, WRITE_BLOCKING_KEYS, node.endpoint)
+        node.stop()
+        node.release = CHECKOUT.variables
+        node.spawn()
+
+        def run(*arguments, **options):
+            return node.run(*arguments, "--endpoints", node.endpoint, **options)
+
+        until(lambda: "export" in run("put", "/new", "1", "--timeout", "1s").stderr, "the way on")
+        assert json.loads(run("export", "/danube-raft/", check=True).stdout)["count"] == 1
+        run("delete", "--prefix", "/danube-raft/users/", "--yes", check=True)
+        node.await_ready()
+        with node.store() as store:
+            assert (store.get("/kept").value, store.allocate_monotonic_id("ids"), store.get("/new")) == (1, 2, None)
 
 
 def test_node_takes_no_part_in_a_cluster_of_0_10_0_until_it_is_downgraded(tmp_path):
