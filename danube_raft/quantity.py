@@ -75,7 +75,7 @@ def _require_whole(number: Decimal, expectation: str) -> int:
 def _parse_number(text: str, units: Mapping[str, int], expectation: str, *, is_dot_decimal: bool = False) -> Decimal:
     """Return the number times the factor of its unit. `units[""]` is the factor of a bare number."""
     text = strip_quotes(text)
-    # Release 0.1.0 read these words as 0 in files, because YAML treats them as false.
+    # A configuration file may disable a setting with these words, which YAML treats as false.
     if text.lower() in ("no", "off", "false"):
         return Decimal(0)
     if re.fullmatch(r"0x[0-9a-fA-F]+|0b[01]+", text.replace("_", "")):

@@ -324,8 +324,8 @@ class AsyncMetadataStore(AsyncStoreBase):
     async def audit(self, revisions: Iterable[int], *, consistency: Consistency = None) -> dict[int, AuditRecord]:
         """Return the time, cause, user and client host of each revision. Only admins get users and hosts.
 
-        The result omits a revision that is below the compaction revision, does not exist yet, or was written below
-        feature level 8.
+        The result omits a revision that is below the compaction revision, does not exist yet, or was stored by a
+        release before 0.8.0.
         """
         unique_revisions = tuple(dict.fromkeys(revisions))
         records: list[AuditRecord] = []
