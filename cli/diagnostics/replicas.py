@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from danube_raft.kv.limits import FEATURE_LEVEL
+from danube_raft.wire.features import MIN_FEATURE_LEVEL
 
 from ..output import format_duration
 from .finding import NOTE, OK, PROBLEM, WARNING, Finding, findings_or_ok
@@ -72,6 +73,9 @@ def check_versions(survey: Survey) -> list[Finding]:
     feature_level = max((node.status.get("feature_level", 0) for node in survey.nodes_with_state), default=0)
     if 0 < feature_level < FEATURE_LEVEL:
         text = f"{next(iter(nodes_by_version))}, with feature level {feature_level} of {FEATURE_LEVEL}"
+        if feature_level < MIN_FEATURE_LEVEL:
+            advice = "if this persists, the error of any write says what the level needs to rise"
+            return [Finding(PROBLEM, f"{text}, at which the cluster accepts no writes", advice)]
         advice = (
             "the level rises automatically once all members are upgraded, unless the key "
             "/danube-raft/hold-feature-level exists; a downgrade is then impossible"

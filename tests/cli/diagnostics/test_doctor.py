@@ -645,6 +645,13 @@ def test_tolerated_failures_follow_the_leaders_count(healthy_survey, spare_voter
     assert expected_text in f"{finding.text} -> {finding.advice}"
 
 
+def test_level_that_accepts_no_writes_is_a_problem(healthy_survey):
+    for node in healthy_survey.nodes:
+        node.status["feature_level"] = 1
+    (finding,) = problems_and_warnings(healthy_survey)
+    assert (finding.level, "accepts no writes" in finding.text) == (checks.PROBLEM, True)
+
+
 def test_exhausted_watches_are_a_problem_that_names_the_user(healthy_survey):
     healthy_survey.nodes[1].diagnostics |= {"watch_memory_bytes": 200 << 20, "watches_exhausted_by": "user a"}
     (finding,) = problems_and_warnings(healthy_survey)
