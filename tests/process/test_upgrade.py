@@ -146,7 +146,7 @@ def test_store_at_level_1_rises_once_its_blocking_keys_are_exported_and_deleted(
 
         until(lambda: "export" in run("put", "/new", "1", "--timeout", "1s").stderr, "the way on")
         assert json.loads(run("export", "/danube-raft/", check=True).stdout)["count"] == 1
-        run("delete", "--prefix", "/danube-raft/users/", "--yes", check=True)
+        run("delete", "--prefix", "/danube-raft/users/", check=True)
         node.await_ready()
         with node.store() as store:
             assert (store.get("/kept").value, store.allocate_monotonic_id("ids"), store.get("/new")) == (1, 2, None)
