@@ -7,16 +7,20 @@ import pytest
 
 from danube_raft.backup.catalog import backup_name
 from danube_raft.config import Config
-from danube_raft.errors import LeaseExists, NoSpace, Overloaded, Timeout
+from danube_raft.errors import LeaseExists, NoLeader, NoSpace, Overloaded, Timeout
 from danube_raft.node.supervisor import backups
 from danube_raft.wire.cluster_operations import MemberReportOp
+from danube_raft.wire.features import BASE, MIN_FEATURE_LEVEL
 from danube_raft.wire.lease_operations import LeaseGrantOp, LeaseKeepAliveOp, LeaseRevokeOp
 from tests.support.nodes.real_node import until
 
 
-@pytest.mark.parametrize("error_type", [NoSpace, Overloaded])
-def test_members_without_lease_start_in_different_seconds(monkeypatch, error_type):
+@pytest.mark.parametrize(
+    ("error_type", "level"), [(NoSpace, MIN_FEATURE_LEVEL), (Overloaded, MIN_FEATURE_LEVEL), (NoLeader, BASE)]
+)
+def test_members_without_lease_start_in_different_seconds(monkeypatch, error_type, level):
     start_times, members = [], [{"node_id": node_id} for node_id in (30, 10, 20)]
+    report = {"members": members, "feature_level": level}
     clock = SimpleNamespace(time=lambda: clock.now, monotonic=lambda: clock.now)
     monkeypatch.setattr(backups, "time", clock)
 
@@ -37,7 +41,7 @@ def test_members_without_lease_start_in_different_seconds(monkeypatch, error_typ
 
     for member in members:
         clock.now, identity = 9_000_000.5, SimpleNamespace(node_id=member["node_id"])
-        view = SimpleNamespace(backup={}, identity=identity, report=lambda _: {"members": members})
+        view = SimpleNamespace(backup={}, identity=identity, report=lambda _: report)
         scheduler = Scheduler(Config(backup_dir="."), view)
         scheduler._closing = SimpleNamespace(wait=lambda delay_s: setattr(clock, "now", clock.now + delay_s))
         scheduler._back_up_if_due()

@@ -45,6 +45,7 @@ from danube_raft.wire import client
 from danube_raft.wire.cluster_operations import MemberReportOp, SnapshotRow, SnapshotTakeOp, StatusOp
 from danube_raft.wire.codec import as_named_tuple
 from danube_raft.wire.declarations import Operation, ResultT
+from danube_raft.wire.features import MIN_FEATURE_LEVEL
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.lease_operations import LeaseGrantOp, LeaseKeepAliveOp, LeaseRevokeOp, LeaseTimeToLiveOp
 from danube_raft.wire.limits import BACKUP_LEASE_ID
@@ -221,8 +222,13 @@ class BackupScheduler:
     @contextmanager
     def _hold_lease(self) -> Iterator[None]:
         """Hold the backup lease for the duration of the block. Raises LeaseExists if it is another node's turn."""
-        with suppress(errors.NoSpace, errors.Overloaded, errors.ProtocolVersion):
-            self._try_grant_lease()
+        accepts_writes = self._view.report(KV).get("feature_level", MIN_FEATURE_LEVEL) >= MIN_FEATURE_LEVEL
+        try:
+            with suppress(errors.NoSpace, errors.Overloaded):
+                self._try_grant_lease()
+        except errors.NoLeader:
+            if accepts_writes:
+                raise
         if self._renew_lease_at is None:
             self._wait_for_own_second()
         self._running_until = time.monotonic() + LEASE_TTL_MS / 1_000
