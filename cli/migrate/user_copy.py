@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from danube_raft.errors import InvalidArgument, PermissionDenied, ProtocolVersion
+from danube_raft.errors import InvalidArgument, PermissionDenied
 from danube_raft.kv.accounts import ROOT, Permission
 from danube_raft.wire.byte_key import key_bytes
 
@@ -63,7 +63,7 @@ class UserCopy:
                 self._skip_reasons["users and roles"] = "reading them from etcd requires the root role"
             elif error.code != UNIMPLEMENTED:
                 self._skip_reasons["users and roles"] = f"etcd: {error}"
-        except (PermissionDenied, ProtocolVersion) as error:
+        except PermissionDenied as error:
             self._skip_reasons["users and roles"] = error.message
 
         self.report = {}

@@ -240,11 +240,6 @@ def check_user_name(arg_name: str, value: Any) -> None:
         )
 
 
-def is_user_name(value: str) -> bool:
-    """Whether a user with this name can have access keys and paths."""
-    return _USER_NAME_PATTERN.fullmatch(value) is not None
-
-
 def check_etcd_name_or_empty(arg_name: str, value: Any) -> None:
     """The name of a user or role as etcd allows it, or an empty string."""
     if not issubclass(type(value), str):

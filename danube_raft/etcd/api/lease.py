@@ -20,7 +20,6 @@ from danube_raft.errors import (
     NoLeader,
     Overloaded,
     PermissionDenied,
-    ProtocolVersion,
     Timeout,
     Uncertain,
 )
@@ -52,8 +51,6 @@ RETRY_DELAY_S: Final = 0.1
 LEADER_WAIT_TIMEOUT_MS: Final = 1_000
 """How long an overdue keep-alive still waits for a leader."""
 _TRANSIENT_ERRORS: Final = (NoLeader.code, Timeout.code, Overloaded.code, Uncertain.code)
-_ERRORS_OF_ONE_LEASE: Final = (PermissionDenied.code, ProtocolVersion.code)
-"""The errors with which a single lease can fail the renewal of a whole batch."""
 MISSING_LEASE_TTL: Final = -1
 """The time to live of a lease that does not exist."""
 MAX_PENDING_RENEWALS: Final = 100_000
@@ -239,7 +236,7 @@ def _renew_together(client: Client, batch_by_stream: Mapping[KeepAlive, list[int
             asyncio.get_running_loop().call_later(RETRY_DELAY_S, _renew_together, client, batch_by_stream, requested_at)
             return
         for stream, batch in batch_by_stream.items():
-            if error.code in _ERRORS_OF_ONE_LEASE and len(batch_by_stream) > 1:
+            if error.code == PermissionDenied.code and len(batch_by_stream) > 1:
                 stream.renew([batch], requested_at)
             else:
                 stream.on_renewal_error([batch], requested_at, error)
@@ -334,7 +331,7 @@ class KeepAlive:
         leases = batches[0]
         if error.code in _TRANSIENT_ERRORS:
             asyncio.get_running_loop().call_later(RETRY_DELAY_S, self.renew, batches, requested_at)
-        elif error.code in _ERRORS_OF_ONE_LEASE and len(leases) > 1:
+        elif error.code == PermissionDenied.code and len(leases) > 1:
             # The requests before the offending lease must still succeed.
             middle = len(leases) // 2
             self.renew([leases[:middle], leases[middle:], *batches[1:]], requested_at)

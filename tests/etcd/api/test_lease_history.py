@@ -9,7 +9,7 @@ from time import monotonic
 
 import pytest
 
-from danube_raft.errors import NoLeader, PermissionDenied, ProtocolVersion
+from danube_raft.errors import NoLeader, PermissionDenied
 from danube_raft.etcd.api import lease as lease_service
 from tests.etcd.api.event_loop import next_iteration
 from tests.etcd.api.fake_link import FakeNodeCall, error_reply, reply
@@ -77,9 +77,8 @@ async def test_waiting_keep_alives_are_renewed_in_full_batches(monkeypatch):
     assert responses == [(1, 5), (2, 6), (0, 0), (-1, 7), (2, 6), (3, 0), (1, 5)]
 
 
-@pytest.mark.parametrize(("error", "status"), [(PermissionDenied, "7"), (ProtocolVersion, "14")])
 @pytest.mark.parametrize("rejected_id", [1, 5, 6, 7, 12])
-async def test_rejected_lease_ends_stream_after_all_earlier_responses(monkeypatch, error, status, rejected_id):
+async def test_rejected_lease_ends_stream_after_all_earlier_responses(monkeypatch, rejected_id):
     monkeypatch.setattr(lease_service, "MAX_LEASES_PER_COMMAND", 6)
     call = FakeNodeCall("/etcdserverpb.Lease/LeaseKeepAlive")
     for lease_id in range(1, 13):
@@ -89,9 +88,9 @@ async def test_rejected_lease_ends_stream_after_all_earlier_responses(monkeypatc
     while call.link.requests:
         name, op, on_reply = call.link.requests.pop()
         leases = op.leases if name == "lease_keep_alive" else ()
-        on_reply(error_reply(error) if rejected_id in leases else reply((5_000,) * len(leases)))
+        on_reply(error_reply(PermissionDenied) if rejected_id in leases else reply((5_000,) * len(leases)))
     assert [response.ID for response in call.take_responses()] == list(range(1, rejected_id))
-    assert call.client.response(call.stream_id)[2]["grpc-status"] == status
+    assert call.client.response(call.stream_id)[2]["grpc-status"] == "7"
 
 
 def open_streams(*tokens):
@@ -119,7 +118,7 @@ async def test_only_streams_of_the_same_caller_share_an_operation(monkeypatch):
     assert tuple([response.TTL for response in call.take_responses()] for call in calls) == batches
 
 
-@pytest.mark.parametrize("error", [None, PermissionDenied, ProtocolVersion])
+@pytest.mark.parametrize("error", [None, PermissionDenied])
 async def test_cancelled_or_rejected_stream_does_not_affect_the_others(monkeypatch, error):
     """Stream 1 is cancelled while the shared operation is in flight, and the node rejects lease 2."""
     monkeypatch.setattr(lease_service, "RETRY_DELAY_S", 0)
@@ -137,7 +136,7 @@ async def test_cancelled_or_rejected_stream_does_not_affect_the_others(monkeypat
         await next_iteration()
     assert [[response.ID for response in call.take_responses()] for call in calls] == [[], [] if error else [2], [3]]
     has_ended = ["grpc-status" in call.client.response(call.stream_id)[2] for call in calls[1:]]
-    assert has_ended == [error in (PermissionDenied, ProtocolVersion), False]
+    assert has_ended == [error is PermissionDenied, False]
 
 
 async def test_open_streams_share_the_retry_of_their_renewal(monkeypatch):
