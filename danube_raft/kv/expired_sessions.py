@@ -12,8 +12,7 @@ which their client had seen (`wire/commands.py`). For every attempt of a write t
 
     seen revision ≤ the revision at which the session expired < horizon
 
-The first inequality holds because a client repeats the revision of an attempt that may have been applied. Clients up to
-0.6.0 do not, but stop retrying minutes before the session can expire, unless their clock stops.
+The first inequality holds because a client repeats the revision of an attempt that may have been applied.
 
 A client that was merely idle has seen an old revision too. It learns the current one from the rejection, and retries.
 A write that has seen the current revision always passes, or a store whose keys never change could reject all writes.

@@ -13,7 +13,7 @@ use futures_util::StreamExt as _;
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::danube_support::{next_event, start_node_above_level_1};
+use crate::danube_support::next_event;
 use crate::support::{danube_raft, eventually, wait_until, Cluster};
 
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
@@ -64,7 +64,7 @@ async fn store_reads_its_own_writes() {
 
 #[tokio::test]
 async fn each_renewal_of_a_registration_is_one_put_event() {
-    let cluster = start_node_above_level_1().await;
+    let cluster = Cluster::start(1);
     let (client, mut rng) = (cluster.client(), fastrand::Rng::with_seed(0));
     let store = Store::open(&client).await.unwrap();
     let leader = Store::open(&cluster.client()).await.unwrap();
@@ -405,7 +405,7 @@ fn put_binary_keys(cluster: &Cluster, prefixes: &[&str]) {
 
 #[tokio::test]
 async fn non_utf8_keys_are_skipped_only_by_the_store_or_on_request() {
-    let cluster = start_node_above_level_1().await;
+    let cluster = Cluster::start(1);
     let (client, prefixes) = (cluster.client(), ["/topics/", "danube/"]);
     let running_store = Store::open(&client).await.unwrap();
     running_store.get_childrens("danube/").await.unwrap();

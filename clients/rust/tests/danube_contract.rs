@@ -13,7 +13,7 @@ use danube_raft_client::Client;
 use fastrand::Rng;
 use serde_json::{json, Value};
 
-use crate::danube_support::{next_event, read_json, start_node_above_level_1, WAIT_LIMIT};
+use crate::danube_support::{next_event, read_json, WAIT_LIMIT};
 use crate::support::{danube_raft, eventually, seeds, Cluster};
 
 /// Danube's own prefixes, other values of `storage.metadata_prefix`, and the prefixes of the store and the adapter.
@@ -179,7 +179,7 @@ fn parse(value: &[u8]) -> Value {
 async fn random_calls_match_the_model_of_the_contract() {
     for seed in seeds(2, 20) {
         println!("SEEDS={seed}..{}", seed + 1);
-        let cluster = start_node_above_level_1().await;
+        let cluster = Cluster::start(1);
         let store = Store::open(&cluster.client()).await.unwrap();
         let _leadership = Leadership::join(&store, 1);
         let (mut model, mut rng) = (Model::default(), Rng::with_seed(seed));

@@ -185,7 +185,7 @@ class NodeView:
         if process.name != KV or process.ready:
             return ""
         if awaited := self.report(KV).get("level_awaits"):
-            return f"waiting for the feature level to rise, which needs {awaited}"
+            return f"waiting for {awaited}, so that the feature level can rise"
         return f"applying the log: entry {applied_index} of {commit_index}" if applied_index < commit_index else ""
 
     def diagnostics(self) -> SupervisorDiagnostics:

@@ -112,7 +112,7 @@ def test_keys_that_block_the_rise_can_be_deleted(tmp_path):
     node.send_and_run("delete", 1, "/c")
     node.send_and_run("delete_prefix", 2, "/")
     assert [node.replies(number)[0][0] for number in (1, 2)] == [errors.NoLeader.code] * 2
-    assert "(keys: 2); save their keys with `danube-raft export`" in node.replies(1)[0][2]
+    assert "(2 left; save them with `danube-raft export`" in node.replies(1)[0][2]
     node.send_and_run("delete", 3, "/danube-raft/users/a")
     assert "raise_feature_level" not in node.commit_proposals()
     node.send_and_run("delete_prefix", 4, "/danube-raft/counters/")

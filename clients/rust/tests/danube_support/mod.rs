@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{eventually, wait_until, Cluster};
+use crate::support::{wait_until, Cluster};
 
 pub const ASSIGNMENTS: &str = "/cluster/brokers/1";
 pub const ASSIGNMENT: &str = "/cluster/brokers/1/default/t";
@@ -100,16 +100,6 @@ pub async fn start_node() -> Cluster {
     let dead_address = start_proxy(String::new(), watch::channel(Link::Partitioned).1).await;
     let cluster = Cluster::start_with(1, &[&format!("--client-advertise={dead_address}")]);
     cluster.client().revision().await.unwrap();
-    cluster
-}
-
-/// Starts a node that accepts binary keys and keys below `/counters/`. A new cluster serves requests while it is still
-/// at feature level 1, which rejects both.
-pub async fn start_node_above_level_1() -> Cluster {
-    let cluster = Cluster::start(1);
-    let client = cluster.client();
-    let find_error = async || client.delete("/counters/absent").await.err();
-    eventually(find_error, Option::is_none).await;
     cluster
 }
 

@@ -66,19 +66,19 @@ def check_write_below_min_level(machine: Machine, op: Operation[Any]) -> None:
     if not (has_prefix(deleted_key, RESERVED_PREFIXES) and count_blocking_keys(machine.history, machine.feature_level)):
         raise NoLeader(
             f"the cluster accepts no writes until its feature level rises from {machine.feature_level} to "
-            f"{MIN_FEATURE_LEVEL}, which needs {_describe_rise_condition(machine)}"
+            f"{MIN_FEATURE_LEVEL}; it is waiting for {_describe_rise_condition(machine)}"
         )
 
 
 def _describe_rise_condition(machine: Machine) -> str:
     if count := count_blocking_keys(machine.history, machine.feature_level):
         return (
-            f"the prefixes {' and '.join(RESERVED_PREFIXES)} to be empty (keys: {count}); save their keys with "
-            "`danube-raft export`, and remove them with `danube-raft delete --prefix`"
+            f"the removal of your keys under {' and '.join(RESERVED_PREFIXES)} ({count} left; save them with "
+            "`danube-raft export`, then use `danube-raft delete --prefix`)"
         )
     if HOLD_FEATURE_LEVEL_KEY in machine.history.records:
         return f"a leader of this release, or the deletion of {HOLD_FEATURE_LEVEL_KEY} through an older node"
-    return "the leader to raise it"
+    return "the leader"
 
 
 class LevelRaiser(Service):
