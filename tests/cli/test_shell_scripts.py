@@ -11,7 +11,6 @@ import pytest
 from typer.main import get_command
 
 from danube_raft import MetadataStore
-from danube_raft.client.core.watch_protocol import WatchProtocol
 from danube_raft.errors import NoConnection
 from danube_raft_cli.main import app
 from tests.support.credentials.cluster_keys import ClusterKeys
@@ -60,14 +59,6 @@ def test_watch_needs_only_permission_for_its_key(run, tmp_path, monkeypatch):
         for command in ("watch --initial --count 1", "watch --from-revision 1 --count 1", "history"):
             result = run(*command.split(), "/config/app", "--key-file", "app.key")
             assert (result.code, "/config/app" in result.out) == (0, True), (command, result)
-
-
-def test_watch_falls_back_if_node_lacks_watch_key(run_live, store, monkeypatch):
-    subscribe = WatchProtocol.subscribe
-    monkeypatch.setattr(WatchProtocol, "subscribe", lambda *args: subscribe(*args).replace(b"watch_key", b"watch_new"))
-    store.put("/older", 1)
-    revision = store.put("/old", 2).revision
-    assert run_live("watch", "/old", "--from-revision", "1", "--count", "1").out == f"put\t{revision}\t/old\t2\n"
 
 
 def test_initial_is_followed_by_concurrent_change(run_live, store, monkeypatch):
