@@ -66,16 +66,17 @@ def check_versions(survey: Survey) -> list[Finding]:
     nodes_by_version: dict[str, list[str]] = {}
     for node in survey.responding_nodes:
         nodes_by_version.setdefault(node.status.get("version", "unknown"), []).append(node.name)
+    feature_level = max((node.status.get("feature_level", 0) for node in survey.nodes_with_state), default=0)
+    if 0 < feature_level < MIN_FEATURE_LEVEL:
+        text = f"this release accepts no writes at feature level {feature_level}"
+        awaited = next(filter(None, (node.status.get("level_awaits") for node in survey.nodes_with_state)), "a leader")
+        return [Finding(PROBLEM, text, f"the rise to level {MIN_FEATURE_LEVEL} is waiting for {awaited}")]
     if len(nodes_by_version) > 1:
         text = "; ".join(f"{version} on {', '.join(node_names)}" for version, node_names in nodes_by_version.items())
         return [Finding(WARNING, text, "finish the rolling upgrade")]
 
-    feature_level = max((node.status.get("feature_level", 0) for node in survey.nodes_with_state), default=0)
     if 0 < feature_level < FEATURE_LEVEL:
         text = f"{next(iter(nodes_by_version))}, with feature level {feature_level} of {FEATURE_LEVEL}"
-        if feature_level < MIN_FEATURE_LEVEL:
-            advice = "if this persists, the error of any write says what the level needs to rise"
-            return [Finding(PROBLEM, f"{text}, at which the cluster accepts no writes", advice)]
         advice = (
             "the level rises automatically once all members are upgraded, unless the key "
             "/danube-raft/hold-feature-level exists; a downgrade is then impossible"

@@ -647,8 +647,10 @@ def test_tolerated_failures_follow_the_leaders_count(healthy_survey, spare_voter
 
 def test_level_that_accepts_no_writes_is_a_problem(healthy_survey):
     for node in healthy_survey.nodes:
-        node.status["feature_level"] = 1
+        node.status |= {"feature_level": 8, "level_awaits": "the cause"}
+    healthy_survey.nodes[0].status["version"] = "0.11.0"
     (finding,) = problems_and_warnings(healthy_survey)
+    assert finding.advice.endswith("the cause")
     assert (finding.level, "accepts no writes" in finding.text) == (checks.PROBLEM, True)
 
 

@@ -155,10 +155,11 @@ def test_follower_requests_a_digest_if_the_leader_does_not(tmp_path):
     "keep_level",
     [
         lambda node: node.report_digest({2: MIN_FEATURE_LEVEL}),
+        lambda node: node.report_digest({2: MIN_FEATURE_LEVEL - 1}),
         lambda node: node.write("put", HOLD_FEATURE_LEVEL_KEY, b"1"),
         lambda node: node.commit(batch(2, b"")._replace(stamp_ms=MAX_NEW_CLUSTER_AGE_MS)),
     ],
-    ids=["member of 0.11.0", "level held", "rolling upgrade"],
+    ids=["member of 0.11.0", "member of 0.10.0", "level held", "rolling upgrade"],
 )
 def test_node_is_ready_at_lowest_level_if_level_cannot_be_raised_soon(tmp_path, keep_level):
     node = Follower(tmp_path, MIN_FEATURE_LEVEL)

@@ -78,7 +78,7 @@ def _describe_rise_condition(machine: Machine) -> str:
         )
     if HOLD_FEATURE_LEVEL_KEY in machine.history.records:
         return f"a leader of this release, or the deletion of {HOLD_FEATURE_LEVEL_KEY} through an older node"
-    return "the leader"
+    return "a leader of this release, or a digest to which every member reports"
 
 
 class LevelRaiser(Service):
@@ -119,8 +119,8 @@ class LevelRaiser(Service):
         machine = self._replica.machine
         if not (self._is_new_cluster() and machine.configuration):
             return False
-        has_older_member = machine.feature_level in map(self._supported_level_by_node_id.get, machine.member_ids)
-        return not has_older_member and not self._is_level_pinned()
+        levels = [self._supported_level_by_node_id.get(each, limits.FEATURE_LEVEL) for each in machine.member_ids]
+        return min(levels) > machine.feature_level and not self._is_level_pinned()
 
     def _is_level_pinned(self) -> bool:
         history = self._replica.machine.history
