@@ -650,7 +650,7 @@ def test_level_that_accepts_no_writes_is_a_problem(healthy_survey):
         node.status |= {"feature_level": 8, "level_awaits": "the cause"}
     healthy_survey.nodes[0].status["version"] = "0.11.0"
     (finding,) = problems_and_warnings(healthy_survey)
-    assert finding.advice.endswith("the cause")
+    assert finding.step.endswith("the cause")
     assert (finding.level, "accepts no writes" in finding.text) == (checks.PROBLEM, True)
 
 
