@@ -8,6 +8,7 @@ import os
 import random
 import threading
 from pathlib import Path
+from urllib.parse import quote, urlencode
 
 import pytest
 
@@ -114,8 +115,9 @@ def open_page(context, web_ui):
 
 
 def visit(page, folder, name=""):
-    key = (folder + name).encode().hex() if name else ""
-    page.goto(f"{page.url.partition('#')[0]}#keys/{folder.encode().hex()}/{key}")
+    fields = {"prefix": folder} if not name or "/" in name else {}
+    query = urlencode(fields | ({"key": folder + name} if name else {}), safe="/", quote_via=quote)
+    page.goto(f"{page.url.partition('#')[0]}#keys?{query}")
     expect(page.locator("#record")).to_contain_text(folder + name if name else "Select a key.")
 
 
@@ -553,14 +555,13 @@ def test_yaml_tokens_add_up_to_random_and_repetitive_text(script_page):
     assert script_page.evaluate(detect, cases) == [True, True, True, False, False]
 
 
-def test_links_are_readable_and_old_links_redirect(page, store):
+def test_links_are_readable(page, store):
     store.put("/links/a b&c", b"1")
     visit(page, "/links/", "a b&c")
     base, _, fragment = page.url.partition("#")
     assert fragment == "keys?key=/links/a%20b%26c"
     expect(page.locator("#entries [aria-current]")).to_have_attribute("href", f"#{fragment}")
-    page.goto(f"{base}#changes/{b'/links/'.hex()}")
-    page.wait_for_url("**/#changes?prefix=/links/")
+    page.goto(f"{base}#changes?prefix=/links/")
     expect(page.get_by_label("Watch prefix")).to_have_value("/links/")
     store.put("/links/100%+ü", b"2")
     page.goto(f"{base}#keys?key=/links/100%+ü")
