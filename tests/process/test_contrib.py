@@ -105,7 +105,8 @@ def test_status_and_diagnostics_have_exactly_the_declared_fields(reports):
     """mypy cannot tell that no producer sets an optional key."""
     disk_fault_keys = {"memory_snapshot_path", "lost_file", "blocked_by_disk", "writes_stalled", "disk_stalled"}
     recovery_keys = {"blocked_by_other_cluster", "replaced_cluster", "replaced_cluster_ids"}
-    assert reports.status.keys() == NodeStatus.__annotations__.keys() - disk_fault_keys - recovery_keys
+    optional_keys = {*disk_fault_keys, *recovery_keys, "too_old"}
+    assert reports.status.keys() == NodeStatus.__annotations__.keys() - optional_keys
     assert reports.members[0].keys() == MemberStatus.__annotations__.keys()
     failure_only_keys = {*JobFailures.__annotations__, *KeyDeliveryStatus.__annotations__, "etcd_reload_error"}
     failure_only_keys |= {"session_table", "watches_exhausted_by"}

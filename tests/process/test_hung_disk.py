@@ -77,7 +77,8 @@ def test_node_on_hung_disk_is_restarted_only_for_a_stuck_process(tmp_path):
         with pytest.raises(BlockingIOError):
             list(iter(lambda: systemd.recv(4_096), None))
         systemd.settimeout(30)
-        assert [systemd.recv(4_096) for _ in range(2)] == [b"WATCHDOG=1"] * 2
+        # After a slow start, the socket's queue was full, and the node has yet to repeat READY=1.
+        assert [systemd.recv(4_096) for _ in range(3)].count(b"WATCHDOG=1") >= 2
 
 
 @pytest.mark.nightly
