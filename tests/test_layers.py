@@ -12,7 +12,7 @@ ROOT = Path(__file__).parent.parent
 SOURCES = sorted([*ROOT.glob("danube_raft/**/*.py"), *ROOT.glob("cli/**/*.py")])
 
 BASE_PACKAGES = {"errors", "text_encoding", "config", "wire", "version", "__init__"}
-NODE_PACKAGES = {"net", "eintr", "log_rate_limiter", "process_stat", "raft", "kv", "storage", "backup", "node"}
+NODE_PACKAGES = {"net", "eintr", "log_rate_limiter", "process_stat", "raft", "kv", "flow", "storage", "backup", "node"}
 MAY_IMPORT = {
     "errors": set(),
     "version": set(),
@@ -25,6 +25,7 @@ MAY_IMPORT = {
     "log_rate_limiter": {"config"},
     "process_stat": set(),
     "net": {"errors", "wire", "greenlets"},
+    "flow": {"flow"},
     "raft": BASE_PACKAGES | {"raft"},
     "kv": BASE_PACKAGES | {"kv"},
     "storage": BASE_PACKAGES | {"process_stat", "storage"},
@@ -47,7 +48,7 @@ MAY_IMPORT = {
     | {"etcd/api", "launch", "launch/embed"},
 }
 STORE_PACKAGES = {"raft", "kv", "storage", "wire", "client", "backup", "config", "node"}
-PURE_PACKAGES = {"raft", "kv"}
+PURE_PACKAGES = {"raft", "kv", "flow"}
 IMPURE_MODULES = {
     "time", "random", "os", "socket", "zmq", "rocksdict", "threading", "datetime", "secrets", "uuid", "subprocess",
     "pathlib", "tempfile", "logging", "asyncio", "psutil",

@@ -3,7 +3,8 @@
     clients ── gRPC or JSON ──► `danube_raft/etcd/grpc/` ──► services ── ZeroMQ ──► kv-server
 
     proto/, messages.py   the API definition, and the message classes built from it
-    service.py    the service abstraction, and the execution of its procedures
+    procedure.py, execution.py    how a service talks to the node; runs such a procedure
+    client.py, unary.py   the caller of a service; a call with one request and one response
     kv.py, lease.py, cluster.py, maintenance.py, locks.py, election.py     the services
     auth/         the Auth service, logins, and the credentials of each request
     queue_scan.py     finds a waiter in a lock queue that is too long for the node's index

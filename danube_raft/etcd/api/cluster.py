@@ -15,18 +15,18 @@ from typing import Any
 from danube_raft.config.peer_urls import has_peer_url, peer_url_address, peer_url_addresses
 from danube_raft.errors import MemberNotFound, MembersChanging, NoLeader, Uncertain
 from danube_raft.etcd.api import messages
+from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.maintenance import read_status_as_admin
-from danube_raft.etcd.api.records import HEADER_IDS, EtcdError, server_error, with_header
-from danube_raft.etcd.api.service import (
+from danube_raft.etcd.api.procedure import (
     NODE_REQUEST_TIMEOUT_MS,
     OBSERVER,
-    Client,
     NodeRequest,
     Procedure,
     parse_status,
-    serve_unary,
     usable_time_s,
 )
+from danube_raft.etcd.api.records import HEADER_IDS, EtcdError, server_error, with_header
+from danube_raft.etcd.api.unary import serve_unary
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, WireReply
 from danube_raft.wire.cluster_operations import (

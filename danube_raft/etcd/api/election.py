@@ -7,7 +7,9 @@ from collections.abc import Generator
 from typing import Any
 
 from danube_raft.etcd.api import messages
+from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.locks import PUT_ARGUMENT_COUNT, await_key_change, find_waiter, join_queue
+from danube_raft.etcd.api.procedure import NodeRequest, Procedure
 from danube_raft.etcd.api.records import (
     NON_RETRYABLE_STATUSES,
     EtcdError,
@@ -16,7 +18,6 @@ from danube_raft.etcd.api.records import (
     to_node_lease_id,
     with_header,
 )
-from danube_raft.etcd.api.service import Client, NodeRequest, Procedure
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.etcd.grpc.exchange import ignore
 from danube_raft.wire.byte_key import key_bytes

@@ -29,12 +29,14 @@ from danube_raft.etcd.api import (
 )
 from danube_raft.etcd.api.auth.callers import Callers
 from danube_raft.etcd.api.auth.calls import AuthService
+from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.flow.call_queue import RELEASE
 from danube_raft.etcd.api.flow.node_link import NodeLink
 from danube_raft.etcd.api.gateway import GRPC_METHOD_BY_PATH, JsonCall, respond_error, respond_json
 from danube_raft.etcd.api.health import Health
 from danube_raft.etcd.api.messages import METHODS, Method
 from danube_raft.etcd.api.monitoring import FetchMetrics, serve_metrics, serve_monitoring
+from danube_raft.etcd.api.procedure import INTERNAL_SUPERUSER, Service
 from danube_raft.etcd.api.redirects import (
     REQUIRE_LEADER_HEADER,
     Redirects,
@@ -43,8 +45,8 @@ from danube_raft.etcd.api.redirects import (
     reject_without_leader,
 )
 from danube_raft.etcd.api.request_limits import max_message_bytes
-from danube_raft.etcd.api.service import INTERNAL_SUPERUSER, Client, Service, serve_unary
 from danube_raft.etcd.api.snapshot import SnapshotCalls
+from danube_raft.etcd.api.unary import serve_unary
 from danube_raft.etcd.api.websocket_gateway import WebSocketCall, serve_websocket
 from danube_raft.etcd.grpc.call import GrpcCall, Rpc, Status
 from danube_raft.etcd.grpc.exchange import Exchange

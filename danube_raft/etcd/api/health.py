@@ -13,8 +13,9 @@ from __future__ import annotations
 from typing import Any, Final
 
 from danube_raft.etcd.api import messages
+from danube_raft.etcd.api.client import Client
+from danube_raft.etcd.api.procedure import Procedure
 from danube_raft.etcd.api.records import EtcdError
-from danube_raft.etcd.api.service import Client, Procedure
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.etcd.grpc.exchange import ignore
 

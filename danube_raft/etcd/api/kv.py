@@ -21,6 +21,13 @@ from danube_raft.etcd.api.flow.large_reads import (
 )
 from danube_raft.etcd.api.flow.shared_lists import ListTicket
 from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
+from danube_raft.etcd.api.procedure import (
+    WAIT_UNTIL_CLIENT_DEADLINE,
+    NodeRequest,
+    Procedure,
+    parse_status,
+    require_admin,
+)
 from danube_raft.etcd.api.records import (
     EtcdError,
     check_key,
@@ -33,7 +40,6 @@ from danube_raft.etcd.api.records import (
     to_node_lease_id,
     with_header,
 )
-from danube_raft.etcd.api.service import WAIT_UNTIL_CLIENT_DEADLINE, NodeRequest, Procedure, parse_status, require_admin
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.node.alarms import find_blocking_alarms
 from danube_raft.wire.arguments import CORRUPT_ALARM, NO_SPACE_ALARM

@@ -24,8 +24,9 @@ from danube_raft.errors import (
     Uncertain,
 )
 from danube_raft.etcd.api import messages
+from danube_raft.etcd.api.client import Client
+from danube_raft.etcd.api.procedure import NODE_REQUEST_TIMEOUT_MS, NodeRequest, Procedure
 from danube_raft.etcd.api.records import EtcdError, server_error, to_etcd_lease_id, to_node_lease_id, with_header
-from danube_raft.etcd.api.service import NODE_REQUEST_TIMEOUT_MS, Client, NodeRequest, Procedure
 from danube_raft.etcd.grpc.call import TOO_MANY_REQUESTS, Rpc, Status
 from danube_raft.kv.limits import LEASE_PAGE_SIZE
 from danube_raft.node.renewal_delay import HoldBackoff, choose_renewal_delay_ms

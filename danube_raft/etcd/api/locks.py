@@ -22,9 +22,9 @@ from typing import Any, NamedTuple
 from danube_raft.errors import Compacted, LeaseNotFound, Overloaded, RequestTooLarge
 from danube_raft.etcd.api import kv, messages
 from danube_raft.etcd.api.lease import new_lease
+from danube_raft.etcd.api.procedure import NodeRequest, Procedure
 from danube_raft.etcd.api.queue_scan import WaiterSearch, scan_queue
 from danube_raft.etcd.api.records import EtcdError, server_error, to_node_lease_id, with_header
-from danube_raft.etcd.api.service import NodeRequest, Procedure
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.etcd.grpc.held_requests import WAITER_KEY_END
 from danube_raft.kv.results import LOCK_KEY_COLLISION, TOO_MANY_LOCK_KEYS, error_message

@@ -8,8 +8,7 @@ from zlib import crc32
 
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.kv import positive_or_none
-from danube_raft.etcd.api.records import server_error, with_header
-from danube_raft.etcd.api.service import (
+from danube_raft.etcd.api.procedure import (
     INTERNAL_SUPERUSER,
     OBSERVER,
     NodeRequest,
@@ -17,6 +16,7 @@ from danube_raft.etcd.api.service import (
     parse_status,
     require_admin,
 )
+from danube_raft.etcd.api.records import server_error, with_header
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.node.alarms import find_alarms, to_member_id
 from danube_raft.version import ETCD_VERSION

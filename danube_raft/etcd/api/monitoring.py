@@ -13,10 +13,11 @@ from typing import Final, TypeAlias
 
 from danube_raft.errors import Unauthenticated
 from danube_raft.etcd.api import probes
+from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.gateway import respond, respond_error
 from danube_raft.etcd.api.probes import TEXT_HEADERS, require_get_or_head
+from danube_raft.etcd.api.procedure import NodeRequest, send_request
 from danube_raft.etcd.api.records import EtcdError
-from danube_raft.etcd.api.service import Client, NodeRequest, send_request
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.etcd.grpc.exchange import Exchange
 from danube_raft.etcd.grpc.port import GrpcPort

@@ -16,10 +16,11 @@ from typing import Final, TypeAlias
 from urllib.parse import parse_qs
 
 from danube_raft.errors import NoLeader, Overloaded
+from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.gateway import respond, respond_json
 from danube_raft.etcd.api.maintenance import active_alarms, is_learner
+from danube_raft.etcd.api.procedure import NodeRequest, parse_status
 from danube_raft.etcd.api.records import EtcdError
-from danube_raft.etcd.api.service import Client, NodeRequest, parse_status
 from danube_raft.etcd.grpc.exchange import Exchange
 from danube_raft.node.alarms import find_blocking_alarms
 from danube_raft.node.condition import LOST_FILE, Condition

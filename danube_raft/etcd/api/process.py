@@ -16,14 +16,15 @@ from typing import Any
 
 from danube_raft.errors import DanubeRaftError
 from danube_raft.etcd.api.auto_tls import provide_certificate
+from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.flow.bounded_selector import BoundedSelector
 from danube_raft.etcd.api.flow.node_link import NodeLink
 from danube_raft.etcd.api.flow.response_memory import ResponseMemory
 from danube_raft.etcd.api.front import EtcdRouter, LeaderPoll
 from danube_raft.etcd.api.monitoring import create_monitoring_port
+from danube_raft.etcd.api.procedure import INTERNAL_SUPERUSER, READ_BARRIER, parse_status
 from danube_raft.etcd.api.records import HEADER_IDS, EtcdError
 from danube_raft.etcd.api.scrapes import MetricsFetcher
-from danube_raft.etcd.api.service import INTERNAL_SUPERUSER, READ_BARRIER, Client, parse_status
 from danube_raft.etcd.api.sockets import listen_on_urls
 from danube_raft.etcd.api.tls import Certificates, certificate_user
 from danube_raft.etcd.grpc.exchange import RequestHandler

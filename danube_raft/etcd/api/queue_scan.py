@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 
 from danube_raft.errors import Compacted
+from danube_raft.etcd.api.procedure import NodeRequest
 from danube_raft.etcd.api.records import EtcdError
-from danube_raft.etcd.api.service import NodeRequest
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, STALE, WireReply
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, GetOp, RangeOp

@@ -15,11 +15,13 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from danube_raft.etcd.api import kv, messages
+from danube_raft.etcd.api.client import Client
+from danube_raft.etcd.api.execution import Execution
 from danube_raft.etcd.api.flow import turns
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.flow.turns import LONG_LANE, SHORT_LANE, TakeTurn, Turn, TurnResult, send_response
+from danube_raft.etcd.api.procedure import NodeRequest, Procedure
 from danube_raft.etcd.api.records import EtcdError, check_key, fill_key_value, key_range
-from danube_raft.etcd.api.service import Client, Execution, NodeRequest, Procedure
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.etcd.grpc.exchange import ignore
 from danube_raft.wire.client import REPLY_RESULT, STALE

@@ -23,11 +23,12 @@ from time import monotonic
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
+from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.flow.cpu_turns import TakeCpuTurn
+from danube_raft.etcd.api.procedure import NODE_REQUEST_TIMEOUT_MS, NodeRequest, Service
 from danube_raft.etcd.api.records import EtcdError
 from danube_raft.etcd.api.request_limits import find_write_size_error
 from danube_raft.etcd.api.retries import Attempt, Retries
-from danube_raft.etcd.api.service import NODE_REQUEST_TIMEOUT_MS, Client, NodeRequest, Service
 from danube_raft.etcd.api.watches.stream import GO_CLIENT_HEADER, WatchStream
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.etcd.grpc.exchange import ignore

@@ -24,17 +24,17 @@ from typing import Any, Final
 from danube_raft.backup.snapshot_poll import SnapshotPoll
 from danube_raft.errors import NoLeader, NoSpace, Timeout
 from danube_raft.etcd.api import messages
+from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.flow.turns import LONG_LANE
-from danube_raft.etcd.api.records import EtcdError, server_error
-from danube_raft.etcd.api.service import (
+from danube_raft.etcd.api.procedure import (
     INTERNAL_SUPERUSER,
     NODE_REQUEST_TIMEOUT_MS,
     READ_BARRIER,
-    Client,
     NodeRequest,
     parse_status,
-    serve_coroutine,
 )
+from danube_raft.etcd.api.records import EtcdError, server_error
+from danube_raft.etcd.api.unary import serve_coroutine
 from danube_raft.etcd.files.bolt_pages import SHA256_BYTES
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.node.condition import Condition

@@ -30,6 +30,7 @@ from danube_raft.etcd.api.flow.large_reads import (
 from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
 from danube_raft.etcd.api.kv import delete_range_step, put_step, range_step, read_range_at
 from danube_raft.etcd.api.locks import check_recipe_key_collision
+from danube_raft.etcd.api.procedure import NodeRequest, Procedure
 from danube_raft.etcd.api.records import (
     check_key,
     clamp_to_supported_int_range,
@@ -40,7 +41,6 @@ from danube_raft.etcd.api.records import (
     to_node_lease_id,
     with_header,
 )
-from danube_raft.etcd.api.service import NodeRequest, Procedure
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.kv.reserved import may_be_reserved
 from danube_raft.kv.transaction import record_satisfies_condition

@@ -8,6 +8,7 @@ from danube_raft.etcd.api.flow.call_queue import create_call_queues
 from danube_raft.etcd.api.flow.cpu_turns import CpuTurns
 from danube_raft.etcd.api.flow.rejections import Rejections
 from danube_raft.etcd.api.flow.turns import create_lanes
+from danube_raft.flow.memory import MemoryAccount
 from tests.support.etcd.http2_client import REQUEST, Client
 
 
@@ -26,6 +27,7 @@ class FakeLink:
     config = Config(etcd_listen="127.0.0.1:2379")
 
     def __init__(self):
+        self.memory = MemoryAccount()
         self.rejections = Rejections()
         self.call_queues = create_open_queues(self.rejections)
         self.lanes = create_lanes()

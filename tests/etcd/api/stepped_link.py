@@ -4,6 +4,7 @@ from danube_raft.etcd.api.flow.cpu_turns import CpuTurns
 from danube_raft.etcd.api.flow.node_link import CONNECTION_LOST_REPLY
 from danube_raft.etcd.api.flow.rejections import Rejections
 from danube_raft.etcd.api.flow.turns import create_lanes
+from danube_raft.flow.memory import MemoryAccount
 from danube_raft.wire.client import REPLY_REQUEST_ID
 from tests.etcd.api.fake_link import create_open_queues
 from tests.support.stepped.stepped_node import ENVELOPE
@@ -14,6 +15,7 @@ class SteppedLink:
 
     def __init__(self, node):
         self.node = node
+        self.memory = MemoryAccount()
         self.rejections = Rejections()
         self.call_queues = create_open_queues(self.rejections)
         self.lanes = create_lanes()

@@ -11,7 +11,7 @@ from danube_raft.client.sync.store import MAX_MIRROR_BYTES
 from danube_raft.config import Config
 from danube_raft.config.checks import MAX_SEEDS
 from danube_raft.errors import InvalidArgument
-from danube_raft.etcd.api import gateway, lease, monitoring, scrapes, service, snapshot
+from danube_raft.etcd.api import gateway, lease, monitoring, procedure, scrapes, snapshot
 from danube_raft.etcd.api.auth import calls, logins
 from danube_raft.etcd.api.flow import large_reads, node_link, reply_queue, turns
 from danube_raft.etcd.api.watches import progress, shares, stream
@@ -98,7 +98,7 @@ VALUES = {
     "Time in which a write may be retried": [limits.WRITE_RETRY_WINDOW_MS / 60_000],
     "Result that is kept for a retry": [kv_limits.MAX_CACHED_RESULT_BYTES],
     # The etcd port
-    "Write or linearizable read": [service.NODE_REQUEST_TIMEOUT_MS / 1_000],
+    "Write or linearizable read": [procedure.NODE_REQUEST_TIMEOUT_MS / 1_000],
     "Lease TTL": [lease.TTL_MIN_S, limits.MAX_ETCD_TTL_S],
     "Response": [turns.MAX_RESPONSE_BYTES + 1],
     "JSON body": [gateway.JSON_BYTES_PER_PROTOBUF_BYTE],

@@ -13,8 +13,8 @@ import zmq
 
 from danube_raft.config import Config
 from danube_raft.etcd.api import kv, lease, messages
+from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.flow import backlog, node_link, node_socket, reply_queue, turns
-from danube_raft.etcd.api.service import Client
 from danube_raft.node.handler import CLIENTS, INTERNAL_IDENTITY_PREFIX, KV, Credentials, FromClient, pack_caller
 from danube_raft.node.transport.client_port import split_by_caller
 from danube_raft.wire import codec, local

@@ -10,8 +10,9 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.etcd.api import election, locks, messages, queue_scan
+from danube_raft.etcd.api.client import Client
+from danube_raft.etcd.api.procedure import NodeRequest
 from danube_raft.etcd.api.records import EtcdError, translate_error
-from danube_raft.etcd.api.service import Client, NodeRequest
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.kv import lock_index
 from danube_raft.wire.byte_key import key_bytes

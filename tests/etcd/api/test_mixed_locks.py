@@ -12,8 +12,8 @@ from danube_raft import MetadataStore
 from danube_raft.client.record import Record, sort_lock_queue
 from danube_raft.errors import LeaseNotFound, Timeout
 from danube_raft.etcd.api import election, locks, messages, txn
+from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.records import EtcdError, to_node_lease_id
-from danube_raft.etcd.api.service import Client
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.kv import lock_index
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_STATUS

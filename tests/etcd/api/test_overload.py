@@ -14,11 +14,12 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader, Overloaded
-from danube_raft.etcd.api import messages, redirects, service, txn
+from danube_raft.etcd.api import execution, messages, procedure, redirects, txn, unary
+from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.flow import backlog, call_queue, call_window, cpu_turns, node_link, reply_queue
 from danube_raft.etcd.api.flow.shared_lists import ListTicket
 from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
-from danube_raft.etcd.api.service import Client, NodeRequest
+from danube_raft.etcd.api.procedure import NodeRequest
 from danube_raft.etcd.grpc.exchange import Caller
 from danube_raft.kv.fair_share import limit_with_reserve
 from danube_raft.node.handler import Credentials, FromClient, pack_caller
@@ -119,7 +120,7 @@ class Connection:
 class Port:
     def __init__(self, monkeypatch):
         self.loop, self.cpu_s = VirtualLoop(Schedule()), 0.0
-        for module in (call_queue, node_link, service):
+        for module in (call_queue, node_link, execution):
             monkeypatch.setattr(module, "monotonic", self.loop.time)
         monkeypatch.setattr(backlog, "uniform", random.Random(1).uniform)
         for module in (cpu_turns, reply_queue):
@@ -168,7 +169,7 @@ class Call:
         )
         queue_kind = WRITE if isinstance(steps, list) and steps[0] is PUT else READ
         user = pack_caller(Credentials(has_open_access=False, token=token).pack()) if token else b"user"
-        service.serve_unary(self._run_steps, self, Client(port.link, user), queue_kind, lambda steps: steps is UNLOCK)
+        unary.serve_unary(self._run_steps, self, Client(port.link, user), queue_kind, lambda steps: steps is UNLOCK)
         port.loop.call_at(start_s, self.on_message, steps)
         port.loop.call_at(self._deadline, lambda: self.outcome or self.exchange.on_close())
 
@@ -376,7 +377,7 @@ def test_load_that_fits_its_deadlines_is_served_whole(port, seed):
     fault_at = 0 if fault == "slow disk" else rng.uniform(0, timeout_s)
     port.loop.call_at(fault_at, vars(node).update, {"fsync_s": fsync_s, "resumes_at": fault_at + pause_s})
 
-    usable_s = min(timeout_s, service.NODE_REQUEST_TIMEOUT_MS / 1_000) - NETWORK_DELAY_S - 2 * fsync_s - pause_s
+    usable_s = min(timeout_s, procedure.NODE_REQUEST_TIMEOUT_MS / 1_000) - NETWORK_DELAY_S - 2 * fsync_s - pause_s
     if node.slot_count < usable_s * node.capacity_per_s:
         # A request that the node has rejected waits only until then, and may need a second attempt.
         usable_s -= min(timeout_s / 2, node_link.MAX_RESERVED_TIME_S) + node.slot_count / node.capacity_per_s
@@ -458,7 +459,7 @@ def test_stale_reads_do_not_wait_for_reads_that_lack_a_quorum(port, monkeypatch,
     port.link.call_queues[READ].can_node_serve = lambda: not knows_fault
     port.node.hangs_linearizable_reads = True
     rng, connection = random.Random(1), Connection()
-    port.offer(rng, 0.25, 0.01, 30, partial(Call, port, [service.READ_BARRIER], 5, connection=connection))
+    port.offer(rng, 0.25, 0.01, 30, partial(Call, port, [procedure.READ_BARRIER], 5, connection=connection))
     calls = port.offer(rng, 1, 0.01, 30, partial(Call, port, [RANGE], 1, connection=connection))
     port.run_until(36)
     assert set(count_outcomes(calls)) == {"ok"}

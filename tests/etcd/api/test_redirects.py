@@ -12,9 +12,9 @@ import pytest
 
 from danube_raft.errors import NoLeader
 from danube_raft.etcd.api import front, redirects, retries
+from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.messages import METHODS
 from danube_raft.etcd.api.redirects import NOT_SENT_ERROR
-from danube_raft.etcd.api.service import Client
 from danube_raft.etcd.grpc.exchange import Caller
 from tests.etcd.api.event_loop import next_iteration
 from tests.etcd.api.fake_link import FakeLink, FakeNodeCall, error_reply, events_frame, reply

@@ -13,12 +13,13 @@ from h2.settings import SettingCodes
 from danube_raft.config import Config
 from danube_raft.errors import FutureRevision, PermissionDenied
 from danube_raft.etcd.api import front, gateway, kv, messages
+from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.flow import chunks, response_memory, turns
 from danube_raft.etcd.api.flow.chunks import CHUNK_BYTES, ChunkedMessage
 from danube_raft.etcd.api.flow.turns import LONG_LANE
 from danube_raft.etcd.api.records import translate_error
-from danube_raft.etcd.api.service import Client, serve_unary
 from danube_raft.etcd.api.txn import txn as serve_txn
+from danube_raft.etcd.api.unary import serve_unary
 from danube_raft.etcd.grpc.call import GrpcCall, Status
 from danube_raft.etcd.grpc.frames import ErrorCode
 from danube_raft.kv import transaction

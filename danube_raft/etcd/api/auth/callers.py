@@ -14,9 +14,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.flow.node_link import NodeLink
+from danube_raft.etcd.api.procedure import INTERNAL_SUPERUSER
 from danube_raft.etcd.api.records import gateway_certificate_error, plaintext_credentials_error
-from danube_raft.etcd.api.service import INTERNAL_SUPERUSER, Client
 from danube_raft.etcd.grpc.exchange import Caller, Exchange
 from danube_raft.node.handler import Credentials, pack_caller
 

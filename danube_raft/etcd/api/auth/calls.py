@@ -18,6 +18,16 @@ from typing import Any, Final, TypeAlias
 
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.auth.logins import Logins
+from danube_raft.etcd.api.client import Client
+from danube_raft.etcd.api.procedure import (
+    INTERNAL_SUPERUSER,
+    NODE_REQUEST_TIMEOUT_MS,
+    READ_BARRIER,
+    NodeRequest,
+    parse_status,
+    require_admin,
+    usable_time_s,
+)
 from danube_raft.etcd.api.records import (
     AUTH_ERRORS,
     EtcdError,
@@ -26,17 +36,7 @@ from danube_raft.etcd.api.records import (
     server_error,
     with_header,
 )
-from danube_raft.etcd.api.service import (
-    INTERNAL_SUPERUSER,
-    NODE_REQUEST_TIMEOUT_MS,
-    READ_BARRIER,
-    Client,
-    NodeRequest,
-    parse_status,
-    require_admin,
-    serve_coroutine,
-    usable_time_s,
-)
+from danube_raft.etcd.api.unary import serve_coroutine
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.kv import accounts
 from danube_raft.wire.arguments import ACCESS_TYPES, FULL_ACCESS, MAX_ETCD_NAME_BYTES, TOKEN_SECRET_BYTES

@@ -20,8 +20,8 @@ from danube_raft.etcd.api.flow import turns
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.flow.shared_lists import ListOutcome, ListTicket
 from danube_raft.etcd.api.flow.turns import LONG_LANE, SHORT_LANE, TakeTurn
+from danube_raft.etcd.api.procedure import NodeRequest
 from danube_raft.etcd.api.records import EtcdError, with_header
-from danube_raft.etcd.api.service import NodeRequest
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import REPLY_RESULT, REPLY_REVISION, STALE, WireReply
 from danube_raft.wire.declarations import Operation

@@ -49,6 +49,7 @@ from danube_raft.etcd.api.flow.reply_decoder import ReplyDecoder, read_request_i
 from danube_raft.etcd.api.flow.reply_queue import ReplyQueue
 from danube_raft.etcd.api.flow.send_queue import SendQueue, pack_frame
 from danube_raft.etcd.api.flow.turns import create_lanes
+from danube_raft.flow.memory import MemoryAccount
 from danube_raft.kv.fair_share import RESERVE_DIVISOR, RequestHoldings, limit_with_reserve
 from danube_raft.node.handler import Credentials, unpack_caller
 from danube_raft.node.system.host import cpu_times
@@ -132,6 +133,7 @@ class NodeLink:
         self.revision = 0
 
         self.config = config
+        self.memory = MemoryAccount()
         self.rejections = Rejections()
         reserve = MAX_PENDING_REQUESTS // RESERVE_DIVISOR, MAX_QUEUE_BYTES // RESERVE_DIVISOR
         self.call_queues = create_call_queues(self.rejections, self._measure_free_space, reserve)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from danube_raft.etcd.api.flow.node_link import NodeLink
 from danube_raft.etcd.api.flow.turns import BUDGET_DIVISOR, LONG_LANE, MAX_BUDGET_BYTES
-from danube_raft.etcd.api.service import INTERNAL_SUPERUSER, parse_status
+from danube_raft.etcd.api.procedure import INTERNAL_SUPERUSER, parse_status
 from danube_raft.etcd.grpc.limits import MAX_PORT_BUFFER_BYTES, WATCH_RESERVE_BYTES
 from danube_raft.etcd.grpc.port import GrpcPort
 from danube_raft.kv.record import DELETE_RESERVE_BYTES_PER_KEY

@@ -24,6 +24,8 @@ from collections.abc import Hashable
 from typing import Any, Final, Protocol
 
 from danube_raft.errors import Compacted, Overloaded, Unauthenticated
+from danube_raft.etcd.api.client import Client
+from danube_raft.etcd.api.procedure import INTERNAL_SUPERUSER, NODE_REQUEST_TIMEOUT_MS, READ_BARRIER
 from danube_raft.etcd.api.records import (
     ACCESS_DENIED_CODES,
     LOGIN_ERRORS,
@@ -33,7 +35,6 @@ from danube_raft.etcd.api.records import (
     truncate_range_bound,
 )
 from danube_raft.etcd.api.request_limits import GRPC_OVERHEAD_BYTES
-from danube_raft.etcd.api.service import INTERNAL_SUPERUSER, NODE_REQUEST_TIMEOUT_MS, READ_BARRIER, Client
 from danube_raft.etcd.api.watches import encoding
 from danube_raft.etcd.api.watches.large_revision import LargeRevision
 from danube_raft.etcd.api.watches.starts import WatchStarts

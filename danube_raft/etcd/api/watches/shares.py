@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from time import monotonic
 
-from danube_raft.etcd.api.service import Client
+from danube_raft.etcd.api.client import Client
 from danube_raft.kv.fair_share import has_room
 from danube_raft.wire.watch_operations import CONNECTION_SHARE_WEIGHT, MAX_WATCHES_PER_ETCD_PORT
 

@@ -16,9 +16,9 @@ from collections import OrderedDict, deque
 from typing import Any, Final
 
 from danube_raft.etcd.api import messages
+from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.flow.client_ids import assign_client_id
 from danube_raft.etcd.api.records import HEADER_IDS
-from danube_raft.etcd.api.service import Client
 from danube_raft.etcd.api.watches.encoding import encode_header
 from danube_raft.etcd.api.watches.progress import ProgressNotifier
 from danube_raft.etcd.api.watches.range_watch import NO_WATCH_ID, RangeWatch, rejection_fields

@@ -1,0 +1,30 @@
+"""The memory in transit: what a node holds for its clients, besides the store.
+
+It gets what the sizing rule (`node/memory_budget.py`) does not need for the current store, so it never takes the
+memory of data. A full store leaves it an eighth of the limit, for which the rule's overhead has room.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+MIN_TRANSIT_DIVISOR: Final = 8
+MAX_TRANSIT_BYTES: Final = 1 << 30
+"""A longer queue would outlast every deadline. This also applies to a node whose limit is unknown."""
+
+
+class MemoryAccount:
+    """The shares of one node. Each holder keeps to its own."""
+
+    def __init__(self) -> None:
+        self._divide(MAX_TRANSIT_BYTES)
+
+    def update(self, limit_bytes: int, required_bytes: int) -> None:
+        """Follow the node's limit, and the memory that the rule requires for its store."""
+        self._divide(min(max(limit_bytes - required_bytes, limit_bytes // MIN_TRANSIT_DIVISOR), MAX_TRANSIT_BYTES))
+
+    def _divide(self, transit_bytes: int) -> None:
+        self.request_bytes = transit_bytes * 3 // 8
+        """For the requests that wait."""
+        self.response_bytes = transit_bytes - self.request_bytes
+        """For the responses and watch events that their clients have yet to read."""
