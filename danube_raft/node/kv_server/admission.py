@@ -18,7 +18,7 @@
 from __future__ import annotations
 
 from danube_raft.config import NEVER
-from danube_raft.errors import ClusterIdMismatch, InvalidArgument, NoLeader, Timeout
+from danube_raft.errors import ClusterIdMismatch, InvalidArgument, NoLeader, Overloaded, Timeout
 from danube_raft.kv.accounts import MEMBER_ALLOWS_ANONYMOUS_ACCESS
 from danube_raft.kv.quota import needs_space
 from danube_raft.kv.results import EXPOSED_NODE_MESSAGE, limit_error
@@ -63,6 +63,8 @@ STORE_BYTES_PER_TXN_STEP = 512
 """What a step may add to the store's size in memory, besides its key and value."""
 MAX_TXN_EXPANSION = 64
 """No transaction adds more than this multiple of its own size, because a put has more than eight bytes."""
+INTERNAL_WINDOW_DIVISOR = 2
+"""The etcd port would keep the memory's write window full, so it gets only this fraction."""
 
 
 def _weigh_write(request: ClientRequest) -> int:
@@ -173,32 +175,43 @@ class Admission:
         if not self._replica.condition.can_write:
             raise self._replica.condition.error(Ability.WRITE)
 
-    def check_space(self, request: ClientRequest) -> None:
-        """Raise NoSpace if there is not enough disk space or memory for this write. May also raise Overloaded.
+    def check_space(self, request: ClientRequest, has_waiters: bool) -> bool:
+        """Raise NoSpace if there is not enough disk space or memory for this write.
+
+        If pending writes may fill the memory, raise Overloaded, or return False for a write of the internal port, which
+        must wait. So must one that arrives while others wait, which `has_waiters` says.
 
         Call this after the permission check, because the outcome depends on the stored data and could reveal it.
         """
+        window_bytes = self._memory.write_window_bytes
+        if request.is_internal:
+            window_bytes = 0 if has_waiters else window_bytes // INTERNAL_WINDOW_DIVISOR
         pending_write_bytes = self._batches.waiting_bytes
         # `waiting_max_commands` bounds the keys of other pending writes, but not the keys of transactions.
-        if request.fields[OP] == TXN and pending_write_bytes * MAX_TXN_EXPANSION > self._memory.write_window_bytes:
+        if request.fields[OP] == TXN and pending_write_bytes * MAX_TXN_EXPANSION > window_bytes:
             pending_write_bytes *= _estimate_expansion(request)
         write_bytes = request.size if request.size < MIN_LARGE_TXN_BYTES else _weigh_write(request)
-        fits_window = pending_write_bytes + write_bytes <= self._memory.write_window_bytes
+        fits_window = pending_write_bytes + write_bytes <= window_bytes
         can_grow = self._replica.condition.can_grow and not self._replica.space.leader_low_space
         if (fits_window and can_grow) or OPERATIONS[request.fields[OP]].kind != WRITE:
-            return
+            return True
 
         self.check_can_write()
         machine = self._replica.machine
         op = parse_operation(request.fields)
         if not needs_space(machine.history, machine.leases, op):
-            return
+            return True
         if not self._replica.condition.can_grow:
             raise self._replica.condition.error(Ability.GROW)
         if not can_grow:
             raise LOW_SPACE.error("")
 
         # At most one backup lease exists, and a store that fills the memory needs its backups.
-        is_backup_lease = isinstance(op, LeaseGrantOp) and op.id == BACKUP_LEASE_ID
-        if not is_backup_lease:
-            self._memory.check_growth(pending_write_bytes, write_bytes)
+        if isinstance(op, LeaseGrantOp) and op.id == BACKUP_LEASE_ID:
+            return True
+        self._memory.check_growth(write_bytes)
+        if request.is_internal:
+            return not (pending_write_bytes or has_waiters)
+        if pending_write_bytes:
+            raise Overloaded("the pending writes may fill the remaining memory; retry shortly")
+        return True

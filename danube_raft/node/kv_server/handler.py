@@ -65,6 +65,7 @@ from danube_raft.node.kv_server.cluster.members import MemberService
 from danube_raft.node.kv_server.cluster.quota import QuotaService
 from danube_raft.node.kv_server.data.locks import LockService
 from danube_raft.node.kv_server.data.long_polls import LongPollService
+from danube_raft.node.kv_server.data.memory_waiters import MemoryWaiters
 from danube_raft.node.kv_server.data.reads import ReadQueue, ReadService
 from danube_raft.node.kv_server.data.watches import WatchService
 from danube_raft.node.kv_server.data.writes import WriteService
@@ -79,8 +80,9 @@ from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.host import NO_HOST, Host
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import local
-from danube_raft.wire.client import OP, REQUEST_ID, TIMEOUT_MS, Request, check
+from danube_raft.wire.client import CLIENT_ID, OP, REQUEST_ID, TIMEOUT_MS, Request, check
 from danube_raft.wire.codec import new_tuple
+from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.entry import entry_bytes
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.status import KvStatus
@@ -170,6 +172,7 @@ class KvServer(Handler):
         catch_up = CatchUp(replica)
         self._shutdown = Shutdown(replica)
         self.admission = Admission(replica, self.access, self._memory, self.writes.batches, catch_up, self._shutdown)
+        self._memory_waiters = MemoryWaiters(replica, self._try_serve)
         self.deletes = DeletePacer(replica, self.writes, self._request_log)
         self._housekeeping = Housekeeping(replica, self.writes, self._memory)
         self.reads = ReadService(replica, read_queue)
@@ -195,6 +198,7 @@ class KvServer(Handler):
             QuotaService(replica, self.writes),
             LevelConfirmation(replica, self.writes),
             self._housekeeping,
+            self._memory_waiters,
             self.deletes,
             self.writes,
             LockService(replica, self.writes, read_queue),
@@ -379,6 +383,7 @@ class KvServer(Handler):
                 elif timeout_ms > MAX_REQUEST_DURATION_MS:
                     timeout_ms = MAX_REQUEST_DURATION_MS
 
+                connection = envelope[0], fields[CLIENT_ID] if key else None
                 request = new_tuple(
                     ClientRequest,
                     (
@@ -393,14 +398,17 @@ class KvServer(Handler):
                         sender,
                         host,
                         None,  # logged_sender
-                        False,  # is_exempt
+                        is_internal,  # is_exempt
                         0,  # first_chunk_time_ms
-                        user_name,
+                        connection if key in ("", ANONYMOUS) else user_name,  # user
+                        connection,
+                        is_internal,
                     ),
                 )
                 if self._intake.pauses.heavy_users and len(body) < MIN_LARGE_BODY_BYTES:
                     self._intake.record_small_request(request, now)
-                self._serve(request, now)
+                if not self._try_serve(request, now, self._memory_waiters.requests.waiting_commands > 0):
+                    self._memory_waiters.add(request)
 
         if undecodable:
             replica.counters["client_bodies_malformed"] += 1
@@ -434,8 +442,8 @@ class KvServer(Handler):
         self._report_progress()
         return fields
 
-    def _serve(self, request: ClientRequest, now: int) -> None:
-        """Serve, queue or reject a request."""
+    def _try_serve(self, request: ClientRequest, now: int, has_waiters: bool = False) -> bool:
+        """Serve, queue or reject a request. Returns False instead if it must wait for memory (`check_space`)."""
         try:
             rejection = self.admission.check(request)
             if request.key:
@@ -443,15 +451,17 @@ class KvServer(Handler):
             if rejection is not None:
                 self.admission.check_can_write()
                 self.writes.propose_rejection(request, rejection)
-                return
+                return True
 
             if request.size >= MIN_LARGE_TXN_BYTES:
                 self._report_progress()
-            self.admission.check_space(request)
+            if not self.admission.check_space(request, has_waiters):
+                return False
             self._request_handlers[request.fields[OP]](request, now)
         except DanubeRaftError as error:
             self.replica.counters["client_requests_refused"] += 1
             self.replica.reject(request, error)
+        return True
 
     # ---------------------------------------------------------------- consensus
 

@@ -24,7 +24,7 @@ CONFIG = Config()
 
 
 def add_put(batches, number, deadline=5_000, size=10, client=b"client"):
-    waiter = ClientRequest((VERSION, "put", number), (client, b""), size, deadline)
+    waiter = ClientRequest((VERSION, "put", number), (client, b""), size, deadline, user=client)
     batches.add(command("put", f"/k{number}", b"v" * size), size, waiter)
     return waiter
 

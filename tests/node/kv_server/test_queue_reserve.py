@@ -66,7 +66,7 @@ def test_diagnostics_count_the_recent_sessions_of_a_removed_user(server, monkeyp
 
 
 def build_request(key, size=10, deadline=0):
-    return ClientRequest((1, "get", *[None] * 7), (b"", b""), size, deadline, key, user_name=key[0])
+    return ClientRequest((1, "get", *[None] * 7), (b"", b""), size, deadline, key, user=key[0])
 
 
 def count_added(queue, request, count):

@@ -142,7 +142,7 @@ def test_users_get_equal_shares_and_divide_them_among_connections():
     read_queue = node.kv._read_queue
     senders = [("many", number) for number in range(10) for _ in range(50)] + [("one", 10)] * 50 + [("many", 11)]
     for key, number in senders:
-        request = ClientRequest((1, "get", *[None] * 7), (b"%d" % number, b""), 10, node.now, key, user_name=key)
+        request = ClientRequest((1, "get", *[None] * 7), (b"%d" % number, b""), 10, 0, user=key, connection=number)
         read_queue.add(request, lambda request, _: served.append(int(request.envelope[0])))
     node.settle()
     assert served[:40].count(10) == 20
@@ -245,4 +245,4 @@ def test_owners_are_counted_once_while_reads_move_between_queues():
         owners = Counter(request.owner for queue in limit.queues for request in queue.waiters())
         assert {owner: count for owner, (count, _) in usage.items()} == owners
     node.settle()
-    assert limit.usage_by_owner is None
+    assert not limit.usage_by_owner

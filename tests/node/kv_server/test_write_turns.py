@@ -42,7 +42,8 @@ class Cluster:
     def write(self, user, node=0, size=100, work=0, real_work=None, is_renewal=False, on_done=None):
         number = next(self._numbers)
         self._real_work[number], self._on_done[number] = work if real_work is None else real_work, on_done
-        request = ClientRequest((VERSION, "put", number), (user, b""), size, self.now + TIMEOUT_MS, arrived_at=self.now)
+        request = ClientRequest((VERSION, "put", number), (user, b""), size, self.now + TIMEOUT_MS, user=user)
+        request = request._replace(arrived_at=self.now)
         self.queues[node].add(RENEWAL if is_renewal else command("put", "/k", b""), size, request, work=work)
 
     def repeat(self, user, **options):
@@ -197,7 +198,8 @@ def test_each_user_keeps_its_order_through_losses_and_expiries(seed):
         for _ in range(rng.choice((0, 0, 1, 5)) if now < 3_000 else 0):
             size, work = rng.choice((10, 10, 30_000, 300_000)), rng.choice((0, 0, 0, 500, 50_000))
             deadline = now + rng.choice((50, 500, 900))
-            request = ClientRequest((VERSION, "put", next(numbers)), (b"%d" % rng.randrange(4), b""), size, deadline)
+            user = b"%d" % rng.randrange(4)
+            request = ClientRequest((VERSION, "put", next(numbers)), (user, b""), size, deadline, user=user)
             with suppress(Overloaded):
                 queue.add(command("put", "/k", b""), size, request, work=work)
         if rng.random() < 0.02:

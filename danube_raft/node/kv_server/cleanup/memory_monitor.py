@@ -4,8 +4,8 @@
     store + writes in flight ≤ capacity + one write per node
 
 Nodes admit writes independently, so each may have only an eighth of the remaining capacity in flight, or one write. A
-cluster has at most seven nodes. Beyond that window a write gets Overloaded, and at the capacity it gets NoSpace.
-`admission.py` exempts the writes that need no space, and `housekeeping.py` compacts the history of a full store.
+cluster has at most seven nodes. Beyond that window a write gets Overloaded or waits (`admission.py`), and at the
+capacity it gets NoSpace, unless it needs no space. `housekeeping.py` compacts the history of a full store.
 A single large write must fit into the window, because every node holds several copies while it replicates it.
 
 A node reports its capacity to consensus only after it has caught up. Otherwise a node that is too small even to load
@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 
 from danube_raft.config import MIB, NEVER
-from danube_raft.errors import NoSpace, Overloaded
+from danube_raft.errors import NoSpace
 from danube_raft.node.condition import LOW_MEMORY, choose_memory_remedy
 from danube_raft.node.kv_server.background.jobs import JobService
 from danube_raft.node.kv_server.data.watch_memory import WatchMemory
@@ -115,8 +115,8 @@ class MemoryMonitor(Service):
         """Return this node's memory limit with the memory that is free now; None if the limit is unknown."""
         return apply_limit_setting(self._replica.config, self._host.memory_limit(), self._host.used_memory_bytes)
 
-    def check_growth(self, pending_write_bytes: int, write_bytes: int = 0) -> None:
-        """Raise NoSpace or Overloaded if a write that needs space and exceeds the window cannot be admitted."""
+    def check_growth(self, write_bytes: int) -> None:
+        """Raise NoSpace if a write that needs space could not be admitted even if no others were pending."""
         if self._replica.machine.memory_bytes >= self.capacity_bytes or self._replica.space.is_memory_full:
             raise NoSpace(LOW_MEMORY.describe(*self._fault_details).text)
         if write_bytes > max(self.write_window_bytes, LARGE_ENTRY_BYTES):
@@ -124,8 +124,6 @@ class MemoryMonitor(Service):
                 f"node {self._limiting_node_id} has too little free memory to replicate a write of this size: send "
                 "smaller writes, or give the node more memory"
             )
-        if pending_write_bytes:
-            raise Overloaded("the pending writes may fill the remaining memory; retry shortly")
 
     def spare_bytes(self) -> int:
         """The memory that the node can use for a while beside its store."""

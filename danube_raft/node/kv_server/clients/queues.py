@@ -1,7 +1,11 @@
 """Bounded queues of client requests.
 
-A `QueueLimit` bounds one or more queues, in total and per owner, which is an access key or a connection. A user with
-several keys can therefore fill it, and its reserve then serves the other users (`kv/fair_share.py`).
+A `QueueLimit` bounds one or more queues, in total and per owner, which is an access key or a connection. One host of a
+user therefore cannot shut out its others. A user with several keys can fill the queues, and their reserve then serves
+the other users (`kv/fair_share.py`).
+
+Invariant: an *exempt* request is never rejected, and causes no other's rejection. All requests of the internal port are
+exempt, because the node's own processes bound what they send.
 
 `PendingRequests` is the queue of most services: its requests wait for an event or for their deadline. The storage quota
 is unrelated, and is in `quota.py`.
@@ -20,7 +24,6 @@ from danube_raft.config import NEVER, Config
 from danube_raft.errors import Overloaded
 from danube_raft.kv.fair_share import RequestHoldings
 from danube_raft.node.kv_server.clients.requests import ClientRequest
-from danube_raft.wire.commands import ANONYMOUS
 
 OWNER_SHARE_DIVISOR = 4
 """A single owner may use at most 1/OWNER_SHARE_DIVISOR of a queue limit."""
@@ -29,7 +32,7 @@ LARGEST_REQUESTS_PER_OWNER = 4
 
 
 class RequestQueue(Protocol):
-    """A queue of pending requests that counts towards a `QueueLimit`."""
+    """A queue of pending requests that counts towards a `QueueLimit`. Its totals include exempt requests."""
 
     waiting_commands: int
     waiting_bytes: int
@@ -39,14 +42,13 @@ class RequestQueue(Protocol):
 
 
 MAX_EXEMPT_REQUEST_BYTES = 4_096
-"""An owner with no pending request may always queue one up to this size. So may an anonymous etcd client, within the
-share that all of them have together. Such requests exceed the limits by at most one per connection, and that share."""
+"""An owner with no pending request may always queue one up to this size."""
 
 
 class QueueLimit:
     """Limits the requests in a set of queues, in total and per owner, so that no client can starve the others.
 
-    While the total is below one owner's share, no owner can exceed its share. Per-owner counts are therefore built only
+    While the queues hold less than one owner's share, no limit can be reached. Requests are therefore counted only
     above that level, and until then a caller may skip `check` and `release`. `noun` names the requests in the
     error message, in the plural.
     """
@@ -59,10 +61,11 @@ class QueueLimit:
             config.waiting_max_bytes + OWNER_SHARE_DIVISOR * LARGEST_REQUESTS_PER_OWNER * config.added_request_bytes
         )
         self.max_commands_per_owner = self.max_commands // OWNER_SHARE_DIVISOR
-        """One owner's share in requests. `bytes` is its share in bytes."""
         self.max_bytes_per_owner = self._max_bytes // OWNER_SHARE_DIVISOR
         self.usage_by_owner: dict[str | bytes, tuple[int, int]] | None = None
-        """Request count and bytes per owner, or None while they are not tracked."""
+        """Request count and bytes per owner, or None while the requests are not counted."""
+        self._total_count = 0
+        self._total_bytes = 0
         self._holdings: RequestHoldings | None = None
         """The same per user. They are tracked from when the queues are full, for as long as the owners are."""
 
@@ -70,31 +73,33 @@ class QueueLimit:
         """Raise Overloaded unless the request may be queued. `reserve` means that the caller queues it immediately."""
         if request.is_exempt:
             return
-        pending_count = 0
-        total_bytes = request.size
+        queued_count = 0
+        queued_bytes = request.size
         for queue in self.queues:
-            pending_count += queue.waiting_commands
-            total_bytes += queue.waiting_bytes
+            queued_count += queue.waiting_commands
+            queued_bytes += queue.waiting_bytes
 
         if self.usage_by_owner is None:
-            if self._fits_owner_limit(pending_count, total_bytes):
+            if queued_count < self.max_commands_per_owner and queued_bytes <= self.max_bytes_per_owner:
                 return
-            self.usage_by_owner = {}
-            self._holdings = None
-            for pending_request in self._iter_counted_requests():
-                self._add_usage(self.usage_by_owner, pending_request)
+            self.usage_by_owner = self._count_requests()
+        elif 2 * queued_count < self.max_commands_per_owner and 2 * queued_bytes <= self.max_bytes_per_owner:
+            # A recount visits every pending request, so the counts are kept for as long as the queues are long.
+            self.usage_by_owner = None
+            return
 
-        owner_request_count, owner_bytes = self.usage_by_owner.get(request.owner, (0, 0))
+        owner_count, owner_bytes = self.usage_by_owner.get(request.owner, (0, 0))
         # A few owners can exhaust the limit together, so an owner's first request is still admitted if it is small.
-        is_full = pending_count >= self.max_commands or total_bytes > self._max_bytes
-        may_exceed_limit = request.size <= MAX_EXEMPT_REQUEST_BYTES and (
-            not owner_request_count or request.key == ANONYMOUS
-        )
-        if is_full and not may_exceed_limit and not self._fits_reserve(request, pending_count, total_bytes):
-            raise Overloaded(self._overloaded_message.format(pending_count))
+        is_full = self._total_count >= self.max_commands or self._total_bytes + request.size > self._max_bytes
+        may_exceed_limit = request.size <= MAX_EXEMPT_REQUEST_BYTES and not owner_count
+        if is_full and not may_exceed_limit and not self._fits_reserve(request):
+            raise Overloaded(self._overloaded_message.format(self._total_count))
         # The per-owner limit does not apply to an owner's first request, however large it is.
-        if owner_request_count and not self._fits_owner_limit(owner_request_count, owner_bytes + request.size):
-            raise Overloaded(self._overloaded_message.format(f"{owner_request_count} of your"))
+        fits_share = (
+            owner_count < self.max_commands_per_owner and owner_bytes + request.size <= self.max_bytes_per_owner
+        )
+        if owner_count and not fits_share:
+            raise Overloaded(self._overloaded_message.format(f"{owner_count} of your"))
 
         if reserve:
             self._add_usage(self.usage_by_owner, request)
@@ -103,47 +108,53 @@ class QueueLimit:
         requests = itertools.chain.from_iterable(queue.waiters() for queue in self.queues)
         return itertools.filterfalse(attrgetter("is_exempt"), requests)
 
-    def _fits_reserve(self, request: ClientRequest, pending_count: int, total_bytes: int) -> bool:
-        """`total_bytes` includes the request."""
+    def _count_requests(self) -> dict[str | bytes, tuple[int, int]]:
+        self._total_count = 0
+        self._total_bytes = 0
+        self._holdings = None
+        usage_by_owner: dict[str | bytes, tuple[int, int]] = {}
+        for request in self._iter_counted_requests():
+            self._add_usage(usage_by_owner, request)
+        return usage_by_owner
+
+    def _fits_reserve(self, request: ClientRequest) -> bool:
         if self._holdings is None:
             self._holdings = RequestHoldings(self.max_commands, self._max_bytes)
             for pending_request in self._iter_counted_requests():
                 self._holdings.add(pending_request.user, pending_request.size)
-        return self._holdings.has_room(request.user, request.size, pending_count, total_bytes - request.size)
+        return self._holdings.has_room(request.user, request.size, self._total_count, self._total_bytes)
 
     def count_by_key(self) -> Counter[str]:
         """Return the number of pending requests of each credential."""
         return Counter(map(attrgetter("key"), self._iter_counted_requests()))
 
-    def _fits_owner_limit(self, count: int, size: int) -> bool:
-        return count < self.max_commands_per_owner and size <= self.max_bytes_per_owner
-
     def _add_usage(self, usage_by_owner: dict[str | bytes, tuple[int, int]], request: ClientRequest) -> None:
-        if not request.is_exempt:
-            count, size = usage_by_owner.get(request.owner, (0, 0))
-            usage_by_owner[request.owner] = (count + 1, size + request.size)
-            if self._holdings is not None:
-                self._holdings.add(request.user, request.size)
+        count, size = usage_by_owner.get(request.owner, (0, 0))
+        usage_by_owner[request.owner] = (count + 1, size + request.size)
+        self._total_count += 1
+        self._total_bytes += request.size
+        if self._holdings is not None:
+            self._holdings.add(request.user, request.size)
 
     def reserve(self, request: ClientRequest) -> None:
         """Account for a request that enters a queue without a reservation from `check`."""
-        if self.usage_by_owner is not None:
+        if self.usage_by_owner is not None and not request.is_exempt:
             self._add_usage(self.usage_by_owner, request)
 
     def release(self, request: ClientRequest) -> None:
         """Account for a request that has left its queue."""
         if self.usage_by_owner is None or request.is_exempt:
             return
+        self._total_count -= 1
+        self._total_bytes -= request.size
         if self._holdings is not None:
             self._holdings.remove(request.user, request.size)
         count, size = self.usage_by_owner.pop(request.owner)
         if count > 1:
             self.usage_by_owner[request.owner] = (count - 1, size - request.size)
-        elif not self.usage_by_owner:
-            self.usage_by_owner = None
 
     def invalidate_owner_usage(self) -> None:
-        """Invalidate the per-owner counts after requests have left a queue."""
+        """Discard the counts, after requests have entered a queue without `check` or `reserve`."""
         self.usage_by_owner = None
 
 
@@ -176,9 +187,8 @@ class PendingRequests(Generic[K]):
     def add(self, key: K, request: ClientRequest) -> None:
         """Add a request. Raises Overloaded."""
         self._limit.check(request)
-        if not request.is_exempt:
-            self.waiting_commands += 1
-            self.waiting_bytes += request.size
+        self.waiting_commands += 1
+        self.waiting_bytes += request.size
 
         self._last_waiter_id += 1
         self._requests[self._last_waiter_id] = (key, request)
@@ -188,6 +198,13 @@ class PendingRequests(Generic[K]):
         else:
             heapq.heappush(self._deadline_heap, (request.deadline, self._last_waiter_id))
 
+    def peek_oldest(self) -> ClientRequest:
+        _, request = next(iter(self._requests.values()))
+        return request
+
+    def remove_oldest(self) -> None:
+        self._pop(next(iter(self._requests)))
+
     def pop_matching(self, predicate: Callable[[K], bool]) -> list[tuple[K, ClientRequest]]:
         """Remove and return the requests whose key is ready."""
         waiter_ids = [waiter_id for waiter_id, (key, _) in self._requests.items() if predicate(key)]
@@ -195,9 +212,8 @@ class PendingRequests(Generic[K]):
 
     def _pop(self, waiter_id: int) -> tuple[K, ClientRequest]:
         key, request = self._requests.pop(waiter_id)
-        if not request.is_exempt:
-            self.waiting_commands -= 1
-            self.waiting_bytes -= request.size
+        self.waiting_commands -= 1
+        self.waiting_bytes -= request.size
         self._limit.release(request)
         return key, request
 

@@ -26,9 +26,9 @@ from danube_raft.node.kv_server.clients.serial_uses import SerialUse
 from danube_raft.node.kv_server.clients.usage import LARGE_MESSAGE_BYTES, RequestOrigin, Usage
 from danube_raft.node.sender import Sender
 from danube_raft.wire import codec
-from danube_raft.wire.client import CLIENT_ID, REPLY_RESULT, STATUS_OK, VERSION, Request, parse_operation
+from danube_raft.wire.client import REPLY_RESULT, STATUS_OK, VERSION, Request, parse_operation
 from danube_raft.wire.codec import WireArray
-from danube_raft.wire.commands import ANONYMOUS, NO_SENDER
+from danube_raft.wire.commands import NO_SENDER
 from danube_raft.wire.declarations import OperationT
 
 
@@ -67,11 +67,16 @@ class ClientRequest(NamedTuple):
     logged_sender: LoggedSender | None = None
     """Set only if the outcome is to be logged (`request_log.py`)."""
     is_exempt: bool = False
-    """Whether it counts towards no `QueueLimit`, because another limit bounds it (`long_polls.py`)."""
+    """Whether it counts towards no `QueueLimit`, because its sender or `long_polls.py` bounds it."""
     first_chunk_time_ms: int = 0
     """The time of the first revision of a delete that spans several, for its log line."""
-    user_name: str = ""
-    """The owner of `key` when the request arrived. Empty for admins, members and anonymous clients."""
+    user: Hashable = None
+    """As in `flow/ticket.py`. All access keys, tokens and certificates of a user have one identity, and so do the
+    cluster's admins and members. Without authentication, it is `connection`."""
+    connection: Hashable = None
+    """The identity of the socket, and the client ID, with which the etcd port names its connections."""
+    is_internal: bool = False
+    """Whether it has arrived on the internal port, which no client can claim."""
 
     def parse(self, operation_type: type[OperationT]) -> OperationT:
         """Return the named arguments of a request whose operation is known."""
@@ -80,24 +85,9 @@ class ClientRequest(NamedTuple):
         return operation
 
     @property
-    def user(self) -> Hashable:
-        """The identity that takes turns and holds shares. It never changes while the request is pending.
-
-        All access keys, tokens and certificates of a user have one identity, and so do the cluster's admins and
-        members. Without authentication, each connection counts as a user.
-        """
-        return self.client_connection if self.key in ("", ANONYMOUS) else self.user_name
-
-    @property
     def owner(self) -> str | bytes:
         """The identity that queue limits apply to: the sender's public key, or the connection if there is none."""
         return self.key or self.envelope[0]
-
-    @property
-    def client_connection(self) -> tuple[bytes, int | None]:
-        """The identity of the client's connection. The etcd port names its connections in the client ID."""
-        client_id = self.fields[CLIENT_ID] if self.key else None
-        return self.envelope[0], client_id
 
     @property
     def is_from_etcd_port(self) -> bool:

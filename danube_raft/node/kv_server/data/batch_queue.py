@@ -21,7 +21,7 @@ Invariants:
 - A request gets exactly one response. At its deadline, that is `Uncertain` if it is in flight. A queued request is
   rejected and removed, at its deadline or when it cannot meet it any more.
 - A batch is dropped after `MAX_REQUEST_DURATION_MS`. `housekeeping.py` retries its own commands from such a batch.
-- Pending commands and bytes are bounded. Requests beyond the limit are rejected with `Overloaded`.
+- Pending commands and bytes are bounded (`clients/queues.py`).
 """
 
 from __future__ import annotations
@@ -446,12 +446,7 @@ class BatchQueue:
     def _release_batch(self, batch: Batch) -> None:
         self._cancel_expiry(batch)
         self._release_queue_space(len(batch.commands), batch.size)
-        if self._limit.usage_by_owner is None:
-            return
-        # A recount visits every pending request, so the counts are kept for as long as the queue is long.
-        if self.waiting_commands < self._limit.max_commands_per_owner // 2:
-            self._limit.invalidate_owner_usage()
-        else:
+        if self._limit.usage_by_owner is not None:
             for _, request in batch.list_requests():
                 self._limit.release(request)
 
@@ -545,7 +540,6 @@ class BatchQueue:
             positions = {
                 position for position, each in requests if each.deadline < completes_at and each.size >= min_size
             }
-            # After Overloaded, the etcd port would send the request again with even less time.
             error = Timeout("the write was not applied: the cluster is overloaded, and would not commit it in time")
             self._fail_requests(batch, positions, error, now)
 

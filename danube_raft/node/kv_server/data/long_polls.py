@@ -6,7 +6,8 @@ outlast their connections, so beyond `waiting_max_commands` a node exempts only 
 
     exempt polls < waiting_max_commands + 2 * open connections
 
-A parked poll with many prefixes takes as much memory as several watches, and counts in `watch_memory.py`.
+The polls of the internal port are always exempt. They count in `watch_memory.py` while they are parked, and so does a
+poll with many prefixes, which takes as much memory as several watches.
 
 A node that is partitioned or lags has no events either. While a poll with `current` is parked, the node therefore runs
 the ReadIndex rounds of `watch_heartbeats.py`. It rejects such polls if it has completed no round for longer than an
@@ -74,7 +75,7 @@ class LongPollService(Service):
         self._spare_bytes = spare_bytes
         self.parked = KeyWaiters[_Wait](QueueLimit(replica.config, "watch polls"))
         self._exempt_counts: Counter[bytes] = Counter()
-        """The queued and parked polls that are exempt, by connection."""
+        """The queued and parked polls of the client port that are exempt, by connection."""
         self._exempt_total = 0
         self._users_change_count = 0
         self._check_lag_at = NEVER
@@ -89,7 +90,9 @@ class LongPollService(Service):
             max_count = 1
         else:
             max_count = 0
-        is_exempt = request.size <= MAX_EXEMPT_REQUEST_BYTES and self._exempt_counts[request.envelope[0]] < max_count
+        is_exempt = request.is_internal or (
+            request.size <= MAX_EXEMPT_REQUEST_BYTES and self._exempt_counts[request.envelope[0]] < max_count
+        )
 
         request = request._replace(deadline=now + min(op.wait_ms, MAX_REQUEST_DURATION_MS), is_exempt=is_exempt)
         self._count(request, 1)
@@ -129,8 +132,9 @@ class LongPollService(Service):
 
         replica.authorize(request)
         counted_bytes = 0
-        if isinstance(op.prefixes, tuple) and len(op.prefixes) > MAX_UNCOUNTED_PREFIXES:
-            counted_bytes = estimate_watch_bytes(request, len(op.prefixes))
+        prefix_count = len(op.prefixes) if isinstance(op.prefixes, tuple) else 1
+        if request.is_internal or prefix_count > MAX_UNCOUNTED_PREFIXES:
+            counted_bytes = estimate_watch_bytes(request, prefix_count, request.is_internal)
             self._watches.memory.check(request.user, counted_bytes, now)
         if op.current:
             waiting_since = self._find_start_of_wait(request)
@@ -163,7 +167,7 @@ class LongPollService(Service):
         return request.arrived_at
 
     def _count(self, request: ClientRequest, change: int) -> None:
-        if request.is_exempt:
+        if request.is_exempt and not request.is_internal:
             self._exempt_total += change
             count = self._exempt_counts.pop(request.envelope[0], 0) + change
             if count:

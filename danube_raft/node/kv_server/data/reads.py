@@ -163,7 +163,7 @@ class ReadQueue(Service):
     def add(self, request: ClientRequest, read_handler: ReadHandler) -> None:
         """Queue a request without checking the queue limit. It is served in this iteration if the budget allows."""
         self.closed_connections.discard(request.envelope[0])
-        connection = request.client_connection
+        connection = request.connection
         user = request.user
         if user not in self._requests_by_user:
             self._requests_by_user[user] = FairQueue()
@@ -171,9 +171,8 @@ class ReadQueue(Service):
         self._requests_by_user[user].push(connection, (request, read_handler), first_cost)
         self._users.push(user, user, first_cost)
 
-        if not request.is_exempt:
-            self.waiting_commands += 1
-            self.waiting_bytes += request.size
+        self.waiting_commands += 1
+        self.waiting_bytes += request.size
         self.limit.reserve(request)
         self.wake()
 
@@ -186,7 +185,7 @@ class ReadQueue(Service):
             self.closed_connections.clear()
 
     def connection_closed(self, identity: bytes) -> None:
-        """Drop the queued requests of a closed connection. The handler of an exempt request drops it itself."""
+        """Drop the queued requests of a closed connection. The handler of a poll drops it itself."""
         if self._requests_by_user:
             self.closed_connections.add(identity)
 
@@ -194,14 +193,13 @@ class ReadQueue(Service):
         user = self._users.pop()
         requests = self._requests_by_user[user]
         request, read_handler = requests.pop()
-        if not request.is_exempt:
-            self.waiting_commands -= 1
-            self.waiting_bytes -= request.size
+        self.waiting_commands -= 1
+        self.waiting_bytes -= request.size
         self.limit.release(request)
 
         work_units_before = self._work_budget_left
         bytes_before = self._response_budget_bytes
-        if request.is_exempt or request.envelope[0] not in self.closed_connections:
+        if request.fields[OP] == "watch_poll" or request.envelope[0] not in self.closed_connections:
             try:
                 read_handler(request, now)
             except DanubeRaftError as error:
