@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from danube_raft.wire.limits import MAX_REQUEST_BYTES, MAX_TXN_STEPS
+from danube_raft.wire.limits import MAX_REQUEST_BYTES, MAX_TXN_OPERATIONS
 from danube_raft.wire.passwords import BCRYPT_COST
 
 from .values import BOOL, DURATION, INT, LIST, OBSOLETE, PATH, TEXT, UINT, UINT32, URLS, ValueType, gates, one_of
@@ -146,7 +146,7 @@ _TRANSLATED_FLAGS = (
         "At least 1 MiB. A negative value means the highest quota, 1 TiB. The cluster has one quota, which a member "
         "sets whenever it starts with this flag. Without the flag, the quota stays as it is.", "0"),
     _request_limit("max-request-bytes", "max_request_bytes", MAX_REQUEST_BYTES),
-    _request_limit("max-txn-ops", "max_txn_ops", MAX_TXN_STEPS),
+    _request_limit("max-txn-ops", "max_txn_ops", MAX_TXN_OPERATIONS),
     _translated("auto-compaction-mode", one_of("periodic", "revision", ""), "",
         "`periodic` selects `history_retention_ms`, and `revision` selects `history_retention_revisions`.", "periodic"),
     _translated("auto-compaction-retention", TEXT, "history_retention_ms",

@@ -28,7 +28,7 @@ from danube_raft.wire.limits import (
     MAX_QUOTA_BYTES,
     MAX_REQUEST_BYTES,
     MAX_REQUEST_DURATION_MS,
-    MAX_TXN_STEPS,
+    MAX_TXN_OPERATIONS,
     MIN_WATCH_IDLE_TIMEOUT_MS,
     WATCH_CREDIT_BYTES,
 )
@@ -274,8 +274,8 @@ class Config:
             "below the default applies only to the etcd port. Corresponds to etcd's `--max-request-bytes`.")
     max_txn_ops: int = setting(STORAGE, DEFAULT_MAX_TXN_STEPS, low=1,
         doc="Maximum number of conditions, and of operations in each branch, of a transaction that this node accepts. "
-            "More than 100,000 always fail, and a value below the default applies only to the etcd port. Corresponds "
-            "to etcd's `--max-txn-ops`.")
+            "More than 10,000 in all of its branches together always fail, and a value below the default applies only "
+            "to the etcd port. Corresponds to etcd's `--max-txn-ops`.")
     snapshot_log_bytes: int = setting(STORAGE, 64 * MIB, low=100,
         doc="Amount of Raft log after which a node takes its next regular snapshot. The threshold is the size of the "
             "last snapshot if that is larger, and lower while disk space is short. The default is at most 1/16 of the "
@@ -561,7 +561,7 @@ class Config:
     @property
     def native_max_txn_ops(self) -> int:
         """`max_txn_ops` as it applies to clients of the native protocol."""
-        return min(max(self.max_txn_ops, DEFAULT_MAX_TXN_STEPS), MAX_TXN_STEPS)
+        return min(max(self.max_txn_ops, DEFAULT_MAX_TXN_STEPS), MAX_TXN_OPERATIONS)
 
     @property
     def added_request_bytes(self) -> int:

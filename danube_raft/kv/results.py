@@ -24,8 +24,10 @@ from danube_raft.wire.limits import (
     MAX_INTEGER,
     MAX_READ_BYTES,
     MAX_READ_RECORDS,
+    MAX_TXN_OPERATIONS,
 )
 from danube_raft.wire.records import KEY
+from danube_raft.wire.transactions import OVERSIZED_TXN_MESSAGE
 
 Result: TypeAlias = tuple[int, int, WireArray]
 """(status, store revision after the command, result fields)
@@ -193,6 +195,8 @@ def _describe_limit(code: int, limit: int, op_name: str) -> str:
             "(delete_max_keys): to delete them in steps that readers can see, use atomic=False in Python, "
             "delete_prefix_in_steps in Rust, or --in-steps on the command line"
         )
+    if code == errors.TooManyOperations.code and limit == MAX_TXN_OPERATIONS:
+        return OVERSIZED_TXN_MESSAGE
     return f"the request is over a node's limit of {limit} {_LIMIT_UNITS_BY_CODE[code]}"
 
 

@@ -29,13 +29,14 @@ from collections.abc import Iterator, Sequence
 from functools import cache
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from danube_raft.errors import InvalidArgument, ProtocolVersion
+from danube_raft.errors import InvalidArgument, ProtocolVersion, TooManyOperations
 from danube_raft.wire import arguments, codec
 from danube_raft.wire.codec import WireArray, as_named_tuple, new_tuple
 from danube_raft.wire.declarations import WRITE, Operation
-from danube_raft.wire.limits import MAX_INTEGER
+from danube_raft.wire.limits import MAX_INTEGER, MAX_TXN_OPERATIONS
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.records import WireEvent
+from danube_raft.wire.transactions import OVERSIZED_TXN_MESSAGE, TXN_OPERATION_NAMES, is_oversized_txn
 
 VERSION = 1
 
@@ -223,6 +224,8 @@ def validate_before_sending(
     op: str, args: WireArray, timeout_ms: int | None = None, consistency: str | None = None
 ) -> None:
     """Validate a request as a node would, so that an invalid request costs no round trip."""
+    if op in TXN_OPERATION_NAMES and is_oversized_txn(args):
+        raise TooManyOperations(OVERSIZED_TXN_MESSAGE, MAX_TXN_OPERATIONS)
     check((VERSION, op, 0, timeout_ms, consistency, None, None, None, None, *args))
 
 

@@ -376,7 +376,7 @@ class ConfirmFeatureLevelOp(InternalWrite[EmptyResult], name="confirm_feature_le
 
 
 class RejectOp(InternalWrite[EmptyResult], name="reject", requires=permissions.ANY_WRITER):
-    """Take the place of a write that exceeds a node's `max_request_bytes` or `max_txn_ops`, under the write's serial.
+    """Take the place of a write that exceeds a limit of admission (`limits.py`), under the write's serial.
 
     Result: always an error.
     """

@@ -41,11 +41,17 @@ MAX_IDS_PER_ALLOCATION = 1_000_000
 """IDs in one allocation from a counter."""
 MAX_LEASES_PER_COMMAND = 1_000
 """Leases in one `expire` command, and in one `lease_keep_alive`."""
+MAX_TXN_OPERATIONS = 10_000
+"""The operations that a node admits in one transaction, and the ceiling of the setting `max_txn_ops`.
+
+Each condition and each step of both branches is one operation, at any depth. A nested transaction is a step too.
+Apply never checks this limit, because 0.11.0 admits transactions up to the next two.
+"""
 MAX_TXN_STEPS = 100_000
-"""Conditions of a transaction, and steps in each of its branches. The ceiling of the setting `max_txn_ops`."""
-DEFAULT_MAX_TXN_STEPS = 128
+"""Conditions of a transaction in the log, and steps in each of its branches."""
 MAX_NESTED_TXN_STEPS = 200_000
-"""Steps in a branch, including the conditions and steps of its nested transactions."""
+"""Steps in a branch in the log, including the conditions and steps of its nested transactions."""
+DEFAULT_MAX_TXN_STEPS = 128
 MAX_TXN_DEPTH = 40
 """The nesting depth of transactions."""
 MAX_READ_RECORDS = 100_000

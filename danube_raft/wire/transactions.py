@@ -51,7 +51,13 @@ from danube_raft.wire.declarations import (
     WireStep,
 )
 from danube_raft.wire.key_operations import AllocateIdOp, DeleteOp, GetResult, PrefixDelete, PutOp
-from danube_raft.wire.limits import DEFAULT_MAX_TXN_STEPS, MAX_NESTED_TXN_STEPS, MAX_TXN_DEPTH, MAX_TXN_STEPS
+from danube_raft.wire.limits import (
+    DEFAULT_MAX_TXN_STEPS,
+    MAX_NESTED_TXN_STEPS,
+    MAX_TXN_DEPTH,
+    MAX_TXN_OPERATIONS,
+    MAX_TXN_STEPS,
+)
 from danube_raft.wire.permissions import RequiredPermission, RequiredPermissions
 from danube_raft.wire.records import WireRecord
 
@@ -79,13 +85,19 @@ SORT_TARGETS = ("key", "value", "version", "create_revision", "mod_revision")
 
 TXN: Final = "txn"
 """The name of the step that is a nested transaction. It takes the same arguments as the `txn` operation."""
+TXN_OPERATION_NAMES: Final = (TXN, "read_txn")
 STEP_NAME: Final = 0
 """The index of the name in a `WireStep`."""
 
 Branch: TypeAlias = tuple[WireStep, ...]
 
+OVERSIZED_TXN_MESSAGE: Final = (
+    f"the transaction is over the limit of {MAX_TXN_OPERATIONS} operations, counting the conditions and steps of all "
+    "its branches: split it"
+)
+
 MIN_LARGE_TXN_BYTES: Final = 64 << 10
-"""A smaller request or batch has too few steps to take much time or memory."""
+"""A smaller batch has too few steps to take much time."""
 _progress_reporter: ContextVar[Callable[[], None]] = ContextVar("progress_reporter", default=lambda: None)
 
 
@@ -93,7 +105,7 @@ _progress_reporter: ContextVar[Callable[[], None]] = ContextVar("progress_report
 def reporting_validation_progress(report_progress: Callable[[], None]) -> Iterator[None]:
     """Make this thread's validators call `report_progress` before each long list and for each nested transaction.
 
-    The largest transaction takes longer to validate than the watchdog allows, and validators receive only a value.
+    Only apply needs this. The largest transaction that 0.11.0 admits takes longer to validate than the watchdog allows.
     """
     token = _progress_reporter.set(report_progress)
     try:
@@ -268,6 +280,20 @@ def count_branch_items(branch: Branch) -> int:
                 len(nested_txn.compare) + count_branch_items(nested_txn.then) + count_branch_items(nested_txn.else_)
             )
     return item_count
+
+
+def is_oversized_txn(txn_arguments: WireArray) -> bool:
+    """Whether a transaction exceeds `MAX_TXN_OPERATIONS`. It may be invalid. Visits at most that many operations."""
+    operation_count = 0
+    uncounted_txns = [txn_arguments[:3]]
+    while uncounted_txns:
+        for items in uncounted_txns.pop():
+            if type(items) is tuple:
+                operation_count += len(items)
+                if operation_count > MAX_TXN_OPERATIONS:
+                    return True
+                uncounted_txns += [item[1:4] for item in items if type(item) is tuple and item[:1] == (TXN,)]
+    return False
 
 
 def longest_list_length(txn: "TxnOp | ReadTxnOp") -> int:

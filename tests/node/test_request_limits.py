@@ -9,11 +9,17 @@ from danube_raft import errors
 from danube_raft.config import MIB, Config
 from danube_raft.node.condition import Condition
 from danube_raft.node.handler import Credentials, pack_caller
+from danube_raft.node.kv_server import admission
 from danube_raft.node.kv_server.handler import KvServer
 from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire import features
 from danube_raft.wire.client import REPLY_RESULT, REPLY_STATUS
-from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_STEPS, MAX_COMMAND_BYTES
+from danube_raft.wire.limits import (
+    DEFAULT_MAX_REQUEST_BYTES,
+    DEFAULT_MAX_TXN_STEPS,
+    MAX_COMMAND_BYTES,
+    MAX_TXN_OPERATIONS,
+)
 from danube_raft.wire.local import SpaceStatus
 from tests.support.stepped.authenticated_kv import AuthenticatedKv
 from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
@@ -135,14 +141,55 @@ def test_large_write_needs_memory_for_its_copies():
     assert node.call("put", "/k", bytes(3 * MIB))[0] == 0
 
 
-def test_node_reports_progress_while_it_validates(monkeypatch):
+def test_node_reports_progress_between_large_requests(monkeypatch):
     reports = []
     monkeypatch.setattr(KvServer, "_report_progress", lambda _: reports.append(None))
     node = serving_node(Config())
     reports.clear()
-    steps = (("txn", (), (("put", "/k", bytes(1 << 10)),)),) * 100
-    assert node.call("txn", (), (*steps, ("unknown",)))[0] == errors.InvalidArgument.code
-    assert len(reports) >= len(steps)
+    assert node.call("txn", (), (("unknown", bytes(MAX_TXN_OPERATIONS)),))[0] == errors.InvalidArgument.code
+    assert reports
+
+
+def spread_operations(count):
+    """The arguments of a transaction with `count` operations in all kinds of lists. Few of them run."""
+    conditions, gets = (("exists", "/k", True),) * 100, (("get", "/k"),) * 99
+    nested_count, rest = divmod(count - 200, 199)
+    return conditions, (("txn", conditions[1:], gets, ()),) * nested_count + gets[:rest], (("txn", (), (), gets),)
+
+
+@pytest.mark.parametrize("op", ["txn", "read_txn"])
+@pytest.mark.parametrize("session", [{}, {"client_id": 7, "serial": 1}])
+def test_operations_are_limited_over_all_branches_despite_the_setting(op, session):
+    node = serving_node(Config(max_txn_ops=1_000_000))
+    assert node.call(op, *spread_operations(MAX_TXN_OPERATIONS))[0] == 0
+    reply = node.call(op, *spread_operations(MAX_TXN_OPERATIONS + 1), **session)
+    assert (reply[0], "limit of 10000 operations" in str(reply)) == (errors.TooManyOperations.code, True)
+
+
+def test_oversized_transaction_is_not_validated():
+    node = serving_node(Config())
+    assert (
+        node.call("txn", 7, ((), ("txn",), ("txn", 7, (None,) * MAX_TXN_OPERATIONS)))[0]
+        == errors.TooManyOperations.code
+    )
+    assert node.call("txn", (), (None,) * 20_000, client_id=0, serial=1)[0] == errors.InvalidArgument.code
+
+
+@pytest.mark.parametrize("is_admitted_first", [True, False])
+def test_attempts_of_an_oversized_write_agree_with_a_member_without_the_limit(is_admitted_first, monkeypatch):
+    """A member of 0.11.0 admits such a write, and all members apply it."""
+    cluster = start_cluster(Config(), Config(), Config())
+    old_node, new_node, _ = cluster.running_nodes()
+    write = "txn", (), (("put", "/new", b""), ("txn", *spread_operations(MAX_TXN_OPERATIONS)))
+    statuses = []
+    for node in (old_node, new_node) if is_admitted_first else (new_node, old_node):
+        with monkeypatch.context() as patch:
+            if node is old_node:
+                patch.setattr(admission, "is_oversized_txn", lambda _: False)
+            statuses.append(cluster.call(node, *write, client_id=7, serial=1)[0])
+    cluster.advance(100)
+    assert statuses == [0 if is_admitted_first else errors.TooManyOperations.code] * 2
+    assert {"/new" in node.machine.history.records for node in cluster.running_nodes()} == {is_admitted_first}
 
 
 def test_user_cannot_claim_the_exemption_of_the_etcd_port(tmp_path):

@@ -16,7 +16,9 @@ from typing import Any, Final
 from google.protobuf import json_format
 
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
-from danube_raft.etcd.api.messages import METHODS
+from danube_raft.etcd.api.messages import METHODS, TxnRequest
+from danube_raft.etcd.api.records import EtcdError
+from danube_raft.etcd.api.request_limits import check_json_operation_count
 from danube_raft.etcd.grpc.call import TOO_MANY_REQUESTS, LargeMessage, Status, describe_oversized_message
 from danube_raft.etcd.grpc.exchange import Exchange, HeaderFields, ignore
 
@@ -240,10 +242,14 @@ class JsonCall:
                 self.on_message(message)
         except (ValueError, TypeError, OverflowError, RecursionError, json_format.ParseError) as error:
             self.finish(status=Status.INVALID_ARGUMENT, text=str(error))
+        except EtcdError as error:
+            self.finish(status=error.status, text=error.text)
 
     def _parse_message(self, value: Any) -> Any:
         if not isinstance(value, dict):
             raise json_format.ParseError("the request must be a JSON object")
+        if self._method.request is TxnRequest:
+            check_json_operation_count(value)
         _normalize_base64(self._method.request.DESCRIPTOR, value)
         return json_format.ParseDict(value, self._method.request(), ignore_unknown_fields=True)
 

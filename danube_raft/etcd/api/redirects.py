@@ -24,7 +24,6 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
 from danube_raft.etcd.api.client import Client
-from danube_raft.etcd.api.flow.cpu_turns import TakeCpuTurn
 from danube_raft.etcd.api.procedure import NODE_REQUEST_TIMEOUT_MS, NodeRequest, Service
 from danube_raft.etcd.api.records import EtcdError
 from danube_raft.etcd.api.request_limits import find_write_size_error
@@ -77,8 +76,6 @@ def is_leader_needed(service: Service, request: Any) -> bool:
     try:
         procedure = service(request)
         first = next(procedure)
-        if isinstance(first, TakeCpuTurn):
-            first = next(procedure)
         if isinstance(first, NodeRequest) and first.consistency == STALE:
             # A write may start with a read that estimates the size of its response, and continues if that read fails.
             first = procedure.throw(EtcdError(Status.UNAVAILABLE, NOT_SENT_ERROR))

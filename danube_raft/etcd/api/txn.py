@@ -19,7 +19,6 @@ from typing import Any, Final
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.flow import turns
 from danube_raft.etcd.api.flow.chunks import CHUNK_BYTES, ChunkedMessage
-from danube_raft.etcd.api.flow.cpu_turns import TakeCpuTurn
 from danube_raft.etcd.api.flow.large_reads import (
     Reading,
     has_result,
@@ -41,6 +40,7 @@ from danube_raft.etcd.api.records import (
     to_node_lease_id,
     with_header,
 )
+from danube_raft.etcd.api.request_limits import TOO_MANY_OPERATIONS, check_operation_count
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.kv.reserved import may_be_reserved
 from danube_raft.kv.transaction import record_satisfies_condition
@@ -48,13 +48,7 @@ from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, 
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import Operation, WireStep
 from danube_raft.wire.key_operations import CompareAndSwapOp, DeleteOp, RangeOp
-from danube_raft.wire.limits import (
-    DEFAULT_MAX_TXN_STEPS,
-    MAX_INTEGER,
-    MAX_KEY_BYTES,
-    MAX_NESTED_TXN_STEPS,
-    MAX_TXN_STEPS,
-)
+from danube_raft.wire.limits import DEFAULT_MAX_TXN_STEPS, MAX_INTEGER, MAX_KEY_BYTES
 from danube_raft.wire.records import KEY, VALUE, WireRecord
 from danube_raft.wire.transactions import (
     EQUAL,
@@ -79,11 +73,6 @@ COMPARE_OPERATORS: Final = ("=", ">", "<", "!=")
 _MOD_REVISION_EQUALS: Final = COMPARE_FIELDS.index("mod_revision"), COMPARE_OPERATORS.index(EQUAL)
 MAX_BATCHED_RANGES: Final = 256
 """The ranges in one request to the node, while the port evaluates a transaction."""
-MAX_IMMEDIATE_ITEMS: Final = 512
-"""A transaction with more conditions and operations waits for its user's share of the CPU time."""
-MIN_S_PER_ITEM: Final = 5e-6
-"""A low estimate of the time to translate and validate a condition or an operation."""
-MAX_ESTIMATED_ITEMS: Final = 100_000
 
 
 def txn(request: Any, max_txn_ops: int = DEFAULT_MAX_TXN_STEPS) -> Procedure:
@@ -137,30 +126,10 @@ def _run_swap(swap: CompareAndSwapOp, reads_on_failure: bool) -> Procedure:
     return with_header(response, reply)
 
 
-def _count_items(request: Any, limit: int) -> int:
-    """Count the conditions and operations, also nested ones. Stops as soon as they exceed `limit`."""
-    item_count = 0
-    uncounted_txns = [request]
-    while uncounted_txns:
-        current = uncounted_txns.pop()
-        item_count += len(current.compare) + len(current.success) + len(current.failure)
-        if item_count > limit:
-            break
-        operations = (*current.success, *current.failure)
-        uncounted_txns += [operation.request_txn for operation in operations if operation.HasField("request_txn")]
-    return item_count
-
-
-def _estimate_min_duration_s(request: Any) -> float:
-    return MIN_S_PER_ITEM * _count_items(request, MAX_ESTIMATED_ITEMS)
-
-
 def _run_transaction(request: Any, max_txn_ops: int) -> Procedure:
-    if _count_items(request, MAX_IMMEDIATE_ITEMS) > MAX_IMMEDIATE_ITEMS:
-        yield TakeCpuTurn(partial(_estimate_min_duration_s, request))
-    contents = _Contents()
-    transaction = _translate_txn(request, max_txn_ops, contents)
-    steps = contents.steps
+    check_operation_count(request, max_txn_ops)
+    steps: list[Operation[Any]] = []
+    transaction = _translate_txn(request, max_txn_ops, steps)
     read_steps = [step for step in steps if isinstance(step, (GetStep, RangeStep))]
 
     if len(read_steps) == len(steps):
@@ -292,41 +261,19 @@ def _compare_pages(range_op: RangeOp, holds: Callable[[WireRecord | None], bool]
         range_op = range_op._replace(token=page.token)
 
 
-class _Contents:
-    """What all branches of a transaction hold, also nested ones."""
-
-    __slots__ = ("item_count", "steps")
-
-    def __init__(self) -> None:
-        self.steps: list[Operation[Any]] = []
-        """The reads and writes."""
-        self.item_count = 0
-        """The conditions and operations."""
-
-
-def _translate_txn(request: Any, operations_left: int, contents: _Contents) -> TxnOp:
-    """Translate a transaction, and add what it holds to `contents`.
+def _translate_txn(request: Any, operations_left: int, steps: list[Operation[Any]]) -> TxnOp:
+    """Translate a transaction, and add the reads and writes of all its branches to `steps`.
 
     As in etcd, a nested transaction may have as many operations as the enclosing ones leave of the limit.
     """
-    lengths = len(request.compare), len(request.success), len(request.failure)
-    operations_left -= max(lengths)
-    contents.item_count += sum(lengths)
-
+    operations_left -= max(len(request.compare), len(request.success), len(request.failure))
     if operations_left < 0:
-        raise server_error(Status.INVALID_ARGUMENT, "too many operations in txn request")
-    # The node checks the items of each branch. This bound spares the translation of millions.
-    if max(lengths) > MAX_TXN_STEPS or contents.item_count > MAX_TXN_STEPS + 2 * MAX_NESTED_TXN_STEPS:
-        raise server_error(
-            Status.INVALID_ARGUMENT,
-            f"too many operations in txn request: the limit is {MAX_TXN_STEPS}, and {MAX_NESTED_TXN_STEPS} in a branch "
-            "with its nested transactions",
-        )
+        raise server_error(Status.INVALID_ARGUMENT, TOO_MANY_OPERATIONS)
 
     return TxnOp(
         compare=tuple(map(_translate_compare, request.compare)),
-        then=tuple([_translate_operation(operation, operations_left, contents) for operation in request.success]),
-        else_=tuple([_translate_operation(operation, operations_left, contents) for operation in request.failure]),
+        then=tuple([_translate_operation(operation, operations_left, steps) for operation in request.success]),
+        else_=tuple([_translate_operation(operation, operations_left, steps) for operation in request.failure]),
     )
 
 
@@ -370,13 +317,13 @@ def _translate_compare(compare: Any) -> WireCondition:
     return long_condition(field=field, relation=relation, key=start, end=end or b"", expected=expected)
 
 
-def _translate_operation(operation: Any, operations_left: int, contents: _Contents) -> WireStep:
+def _translate_operation(operation: Any, operations_left: int, steps: list[Operation[Any]]) -> WireStep:
     kind = operation.WhichOneof("request")
     if kind is None:
         raise server_error(Status.INVALID_ARGUMENT, "key not found")
     request = getattr(operation, kind)
     if kind == "request_txn":
-        return _translate_txn(request, operations_left, contents).to_step()
+        return _translate_txn(request, operations_left, steps).to_step()
 
     check_key(request.key)
     step: Operation[Any]
@@ -388,7 +335,7 @@ def _translate_operation(operation: Any, operations_left: int, contents: _Conten
         step = GetStep(key=request.key)
     else:
         step = range_step(request)
-    contents.steps.append(step)
+    steps.append(step)
     return step.to_step()
 
 

@@ -7,6 +7,7 @@
 - Clients take the statuses 2 to 10 for the outcome of all attempts of a write. Another node may have admitted an
   earlier attempt, so this node's settings never cause such a status for a write with a serial. The node proposes
   `RejectOp` with that serial instead, and whichever command is applied first decides for all attempts.
+  The same holds for `MAX_TXN_OPERATIONS`, which a member of 0.11.0 does not enforce.
 - A request with a different cluster ID is rejected, because a client may have endpoints of two clusters.
 - A cluster below `MIN_FEATURE_LEVEL` rejects writes (`level_raiser.py`).
 - A node that is not yet a member immediately rejects every request that depends on the state.
@@ -16,6 +17,8 @@
 """
 
 from __future__ import annotations
+
+from typing import Any
 
 from danube_raft.config import NEVER
 from danube_raft.errors import ClusterIdMismatch, InvalidArgument, NoLeader, Overloaded, Timeout
@@ -33,32 +36,34 @@ from danube_raft.node.kv_server.service import Replica
 from danube_raft.node.kv_server.shutdown import Shutdown
 from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
 from danube_raft.wire.client import (
+    ARGS,
     CONSISTENCY,
     MIN_REVISION,
     MIN_REVISION_CLUSTER_ID,
     OP,
     SERIAL,
     STALE,
+    Request,
+    check,
     parse_operation,
+    replace_operation,
 )
 from danube_raft.wire.cluster_operations import RejectOp
 from danube_raft.wire.declarations import READ, WATCH, WRITE
 from danube_raft.wire.features import MIN_FEATURE_LEVEL
 from danube_raft.wire.lease_operations import LeaseGrantOp
-from danube_raft.wire.limits import BACKUP_LEASE_ID, MAX_COMMAND_BYTES
+from danube_raft.wire.limits import BACKUP_LEASE_ID, MAX_COMMAND_BYTES, MAX_TXN_OPERATIONS
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.transactions import (
-    MIN_LARGE_TXN_BYTES,
     TXN,
+    TXN_OPERATION_NAMES,
     ReadTxnOp,
     TxnOp,
     count_branch_items,
+    is_oversized_txn,
     longest_list_length,
 )
 
-_TXN_OPERATIONS = frozenset((TxnOp.declaration.name, ReadTxnOp.declaration.name))
-BYTES_PER_TXN_ITEM = 128
-"""A condition or step takes as much memory on its way as this many bytes of a value."""
 STORE_BYTES_PER_TXN_STEP = 512
 """What a step may add to the store's size in memory, besides its key and value."""
 MAX_TXN_EXPANSION = 64
@@ -67,12 +72,18 @@ INTERNAL_WINDOW_DIVISOR = 2
 """The etcd port would keep the memory's write window full, so it gets only this fraction."""
 
 
-def _weigh_write(request: ClientRequest) -> int:
-    """The size of a write, as it counts towards the memory."""
-    op = parse_operation(request.fields)
-    if not isinstance(op, TxnOp):
-        return request.size
-    return request.size + BYTES_PER_TXN_ITEM * (len(op.compare) + count_branch_items(op.then + op.else_))
+class _OversizedBranch(tuple[()]):
+    """Replaces the contents of a transaction above `MAX_TXN_OPERATIONS`, for `Admission.check` to reject."""
+
+    __slots__ = ()
+
+
+def check_large_request(raw_request: Any, is_internal: bool) -> Request:
+    """Like `check`, but validates only the header of an oversized transaction."""
+    if raw_request[OP] not in TXN_OPERATION_NAMES or not is_oversized_txn(raw_request[ARGS:]):
+        return check(raw_request, is_internal)
+    fields = check((*raw_request[:ARGS], (), ()), is_internal)
+    return replace_operation(fields, parse_operation(fields)._replace(then=_OversizedBranch()))
 
 
 def _estimate_expansion(request: ClientRequest) -> int:
@@ -128,7 +139,7 @@ class Admission:
                 raise self._replica.condition.error(Ability.READ)
 
         rejection = None
-        if op_declaration.name in _TXN_OPERATIONS or (is_write and request.size > self._max_request_bytes):
+        if op_declaration.name in TXN_OPERATION_NAMES or (is_write and request.size > self._max_request_bytes):
             rejection = self._find_exceeded_limit(request, is_write)
             # Another node may have admitted an earlier attempt of such a write, so only the log can reject it.
             may_be_retry = is_write and request.fields[SERIAL] is not None
@@ -152,6 +163,8 @@ class Admission:
     def _find_exceeded_limit(self, request: ClientRequest, is_write: bool) -> RejectOp | None:
         """Return the rejection of a request that exceeds this node's limits (`wire/limits.py`), or None."""
         op = parse_operation(request.fields)
+        if isinstance(op, TxnOp | ReadTxnOp) and isinstance(op.then, _OversizedBranch):
+            return RejectOp(limit=MAX_TXN_OPERATIONS, is_size_limit=False)
         if is_write and request.size > self._max_request_bytes:
             rejection = RejectOp(limit=self._max_request_bytes, is_size_limit=True)
         elif isinstance(op, TxnOp | ReadTxnOp) and longest_list_length(op) > self._max_txn_ops:
@@ -190,8 +203,7 @@ class Admission:
         # `waiting_max_commands` bounds the keys of other pending writes, but not the keys of transactions.
         if request.fields[OP] == TXN and pending_write_bytes * MAX_TXN_EXPANSION > window_bytes:
             pending_write_bytes *= _estimate_expansion(request)
-        write_bytes = request.size if request.size < MIN_LARGE_TXN_BYTES else _weigh_write(request)
-        fits_window = pending_write_bytes + write_bytes <= window_bytes
+        fits_window = pending_write_bytes + request.size <= window_bytes
         can_grow = self._replica.condition.can_grow and not self._replica.space.leader_low_space
         if (fits_window and can_grow) or OPERATIONS[request.fields[OP]].kind != WRITE:
             return True
@@ -209,7 +221,7 @@ class Admission:
         # At most one backup lease exists, and a store that fills the memory needs its backups.
         if isinstance(op, LeaseGrantOp) and op.id == BACKUP_LEASE_ID:
             return True
-        self._memory.check_growth(write_bytes)
+        self._memory.check_growth(request.size)
         if request.is_internal:
             return not (pending_write_bytes or has_waiters)
         if pending_write_bytes:

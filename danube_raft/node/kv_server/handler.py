@@ -39,7 +39,7 @@ from danube_raft.node.handler import (
     Handler,
 )
 from danube_raft.node.histogram import Histogram, Stopwatch, null_stopwatch
-from danube_raft.node.kv_server.admission import Admission
+from danube_raft.node.kv_server.admission import Admission, check_large_request
 from danube_raft.node.kv_server.auth_guard import AuthGuard
 from danube_raft.node.kv_server.background.jobs import CreateJob, Job, JobService
 from danube_raft.node.kv_server.background.memory_snapshot import MemorySnapshot
@@ -84,9 +84,8 @@ from danube_raft.wire.client import CLIENT_ID, OP, REQUEST_ID, TIMEOUT_MS, Reque
 from danube_raft.wire.codec import new_tuple
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.entry import entry_bytes
-from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS, MAX_TXN_OPERATIONS
 from danube_raft.wire.status import KvStatus
-from danube_raft.wire.transactions import MIN_LARGE_TXN_BYTES, reporting_validation_progress
 from danube_raft.wire.watch_operations import STREAM_OPERATIONS
 
 APPLIED_INDEX_REPORT_DELAY_MS = 200
@@ -361,7 +360,7 @@ class KvServer(Handler):
         for raw_request, size in requests:
             try:
                 user_name = self.access.authenticate(key).user if needs_authentication else ""
-                fields = (check if size < MIN_LARGE_TXN_BYTES else self._check_large)(raw_request, is_internal)
+                fields = (check if size <= MAX_TXN_OPERATIONS else self._check_large)(raw_request, is_internal)
                 if fields[OP] not in self._request_handlers:
                     raise ProtocolVersion(f"{fields[OP]} is not a client operation")
                 if is_req_socket and fields[OP] in STREAM_OPERATIONS:
@@ -436,11 +435,9 @@ class KvServer(Handler):
                 self.watches.drop_watch((envelope, watch_id))
 
     def _check_large(self, raw_request: Any, is_internal: bool) -> Request:
-        """Validate a request that may be a transaction of many steps."""
-        with reporting_validation_progress(self._report_progress):
-            fields = check(raw_request, is_internal)
+        """Validate a request with more bytes than `MAX_TXN_OPERATIONS`. One body can hold seconds of this work."""
         self._report_progress()
-        return fields
+        return check_large_request(raw_request, is_internal)
 
     def _try_serve(self, request: ClientRequest, now: int, has_waiters: bool = False) -> bool:
         """Serve, queue or reject a request. Returns False instead if it must wait for memory (`check_space`)."""
@@ -453,8 +450,6 @@ class KvServer(Handler):
                 self.writes.propose_rejection(request, rejection)
                 return True
 
-            if request.size >= MIN_LARGE_TXN_BYTES:
-                self._report_progress()
             if not self.admission.check_space(request, has_waiters):
                 return False
             self._request_handlers[request.fields[OP]](request, now)

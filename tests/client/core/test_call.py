@@ -567,6 +567,12 @@ def test_large_request_is_not_sent_to_nodes_with_default_limits(request_fields, 
     assert driver.now == 0
 
 
+@pytest.mark.parametrize("op", ["txn", "read_txn"])
+def test_oversized_transaction_is_never_sent(op):
+    with pytest.raises(errors.TooManyOperations, match="limit of 10000 operations"):
+        CallDriver(op, (), (("txn", (), MANY_STEPS[:99]),) * 100, MANY_STEPS[:1])
+
+
 def test_large_request_finds_the_node_with_raised_limits():
     driver = CallDriver(*LARGE_PUT)
     driver.report_limits()

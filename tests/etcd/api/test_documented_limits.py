@@ -48,9 +48,9 @@ VALUES = {
     "ID to which one request advances a counter": [limits.MAX_ADVANCED_ID],
     # Requests and transactions
     "Write request, with its keys and values": [CONFIG.max_request_bytes, limits.MAX_REQUEST_BYTES],
-    "Conditions, and operations per branch": [CONFIG.max_txn_ops, limits.MAX_TXN_STEPS],
+    "Conditions, and operations per branch": [CONFIG.max_txn_ops, limits.MAX_TXN_OPERATIONS],
     "Write after its translation into a log entry": [limits.MAX_COMMAND_BYTES],
-    "Items in a branch, with nested transactions": [limits.MAX_NESTED_TXN_STEPS],
+    "Operations in all branches together": [limits.MAX_TXN_OPERATIONS],
     "Nesting depth": [limits.MAX_TXN_DEPTH],
     "Reads": [limits.MAX_READ_RECORDS, limits.MAX_READ_BYTES],
     "Additional reads per operation": [

@@ -19,7 +19,7 @@ import pytest
 from danube_raft import Key, MetadataStore, when
 from danube_raft.client.value import RAW
 from danube_raft.etcd.api.messages import METHODS
-from danube_raft.wire.limits import MAX_REQUEST_BYTES, MAX_TXN_STEPS
+from danube_raft.wire.limits import MAX_REQUEST_BYTES, MAX_TXN_OPERATIONS
 from danube_raft_cli.ui.api import UiApi
 from danube_raft_cli.ui.server import UiServer
 from tests.etcd.api.calls import GRPC_PATHS, GrpcCall
@@ -32,10 +32,10 @@ from tests.support.nodes.real_node import RealNode, until
 
 pytestmark = [pytest.mark.process, pytest.mark.nightly]
 
-LIMIT_FLAGS = {"max-request-bytes": MAX_REQUEST_BYTES, "max-txn-ops": MAX_TXN_STEPS}
+LIMIT_FLAGS = {"max-request-bytes": MAX_REQUEST_BYTES, "max-txn-ops": MAX_TXN_OPERATIONS}
 VALUE_BYTES = MAX_REQUEST_BYTES - 256
-KEYS = [f"/keys/{number:06}" for number in range(MAX_TXN_STEPS)]
-SMALL_VALUE_BYTES = MAX_REQUEST_BYTES // MAX_TXN_STEPS - 30
+KEYS = [f"/keys/{number:06}" for number in range(MAX_TXN_OPERATIONS)]
+SMALL_VALUE_BYTES = MAX_REQUEST_BYTES // MAX_TXN_OPERATIONS - 30
 WAIT_S = 300
 RELEASED_CLIENT = """
 import sys

@@ -204,11 +204,12 @@ def test_random_requests_on_large_store_match_etcd(pair):
     [
         (300, 2_200_000, 300, 30),
         pytest.param(128, 3 << 19, 12_000, 100, marks=pytest.mark.nightly),
-        pytest.param(12_000, 10 << 20, 12_000, 50, marks=pytest.mark.nightly),
-        pytest.param(100_000, 32 << 20, 1_000, 10, marks=pytest.mark.nightly),
+        pytest.param(2_000, 10 << 20, 12_000, 50, marks=pytest.mark.nightly),
+        pytest.param(4_900, 32 << 20, 1_000, 10, marks=pytest.mark.nightly),
     ],
 )
 def test_large_requests_and_bursts_match_etcd(tmp_path, max_txn_ops, max_request_bytes, key_count, request_count):
+    """Conditions and operations together stay within `MAX_TXN_OPERATIONS`, which etcd does not have."""
     flags = [f"--max-txn-ops={max_txn_ops}", f"--max-request-bytes={max_request_bytes}"]
     settings = {"max_txn_ops": max_txn_ops, "max_request_bytes": max_request_bytes}
     settings |= {"history_max_events": 0, "history_max_bytes": 1 << 30, "page_max_records": min(key_count // 4, 5_000)}

@@ -10,8 +10,10 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from danube_raft.etcd.api import messages
-from danube_raft.wire.limits import MAX_REQUEST_BYTES, MAX_TXN_DEPTH, MAX_TXN_STEPS
+from danube_raft.etcd.api import messages, txn
+from danube_raft.etcd.api.records import EtcdError
+from danube_raft.etcd.api.request_limits import check_json_operation_count
+from danube_raft.wire.limits import MAX_REQUEST_BYTES, MAX_TXN_DEPTH, MAX_TXN_OPERATIONS
 from tests.etcd.api.calls import GrpcCall, call
 from tests.support.etcd.endpoint import Endpoint
 from tests.support.etcd.hosts import (
@@ -68,6 +70,32 @@ def test_errors_at_the_limits_match_etcd(tmp_path):
         assert "4096 bytes" in call(ours, "KV/Put", {"key": bytes(4_097)})["message"]
 
 
+def test_operations_are_limited_over_all_branches_despite_the_flag(tmp_path):
+    nested = {"compare": [{"key": b"k"}] * 49, "failure": [{"request_range": {"key": b"k"}}] * 50}
+    largest = {"failure": [{"request_txn": nested}] * (MAX_TXN_OPERATIONS // 100)}
+    with running_cluster(DANUBE_RAFT, tmp_path, 1, {"max-txn-ops": 1_000_000}) as (address,):
+        for transport in ("grpc", "json"):
+            assert outcome(call(address, "KV/Txn", largest, transport)) == "ok"
+            # The operation without a key shows that the count precedes the validation.
+            code, text = outcome(call(address, "KV/Txn", largest | {"success": [{"request_put": {}}]}, transport))
+            assert code == 3
+            assert text.startswith("etcdserver: too many operations in txn request: the limit is 10000")
+
+
+def test_oversized_transaction_that_etcd_rejects_too_gets_its_exact_error():
+    request = messages.TxnRequest(success=[{"request_txn": {"success": puts(MAX_TXN_OPERATIONS)}}])
+    with pytest.raises(EtcdError, match=r"^etcdserver: too many operations in txn request$"):
+        next(txn.txn(request))
+
+
+def test_json_is_counted_before_its_conversion():
+    for malformed in ({"success": 7}, {"compare": [7, {"requestTxn": []}], "failure": [{"request_txn": None}]}):
+        check_json_operation_count(malformed)
+    for name in ("request_txn", "requestTxn"):
+        with pytest.raises(EtcdError, match="the limit is 10000"):
+            check_json_operation_count({"failure": [{name: {"compare": [7] * MAX_TXN_OPERATIONS}}]})
+
+
 def timed_call(address, method, request):
     """The outcome of a call, and the seconds until its response has started."""
     data = request.SerializeToString()
@@ -103,16 +131,16 @@ def largest_requests():
     """Yield the name, the method, the request, and what the error of danube-raft must contain."""
     for size in (2_000_000, LARGEST_VALUE_BYTES):
         yield f"put of {size} bytes", "KV/Put", messages.PutRequest(key=b"k", value=bytes(size)), ""
-    for count, value_bytes in ((129, 1), (10_000, 1), (MAX_TXN_STEPS, 1), (MAX_TXN_STEPS, 300)):
+    for count, value_bytes in ((129, 1), (MAX_TXN_OPERATIONS, 1), (MAX_TXN_OPERATIONS, 3_000)):
         request = messages.TxnRequest(success=puts(count, value=bytes(value_bytes)))
         yield f"{count} puts of {value_bytes} bytes", "KV/Txn", request, ""
-    request = messages.TxnRequest(success=puts(MAX_TXN_STEPS))
+    request = messages.TxnRequest(success=puts(MAX_TXN_OPERATIONS - MAX_TXN_DEPTH))
     for _ in range(MAX_TXN_DEPTH):
         request = messages.TxnRequest(success=[{"request_txn": request}])
-    yield f"{MAX_TXN_STEPS} puts at depth {MAX_TXN_DEPTH}", "KV/Txn", request, ""
+    yield f"{MAX_TXN_OPERATIONS} operations at depth {MAX_TXN_DEPTH}", "KV/Txn", request, ""
     for size, limit in ((MAX_REQUEST_BYTES, MAX_REQUEST_BYTES), (40 << 20, MAX_REQUEST_BYTES + (512 << 10))):
         yield f"put of {size} bytes", "KV/Put", messages.PutRequest(key=b"k", value=bytes(size)), str(limit)
-    yield "100001 puts", "KV/Txn", messages.TxnRequest(success=puts(MAX_TXN_STEPS + 1)), str(MAX_TXN_STEPS)
+    yield "100000 puts", "KV/Txn", messages.TxnRequest(success=puts(100_000)), str(MAX_TXN_OPERATIONS)
 
 
 @pytest.mark.nightly
