@@ -39,14 +39,14 @@ class SharedLinkSimulation(OverloadSimulation):
 def latencies_ms(monkeypatch):
     """The time that each large batch was in flight."""
     latencies_ms = []
-    adapt = ProposalWindow.adapt
+    measure = ProposalWindow.measure
 
     def record(window, load_bytes, since, now, *arguments, **options):
         if options.get("batch_bytes", 0) > KB:
             latencies_ms.append(now - since)
-        adapt(window, load_bytes, since, now, *arguments, **options)
+        measure(window, load_bytes, since, now, *arguments, **options)
 
-    monkeypatch.setattr(ProposalWindow, "adapt", record)
+    monkeypatch.setattr(ProposalWindow, "measure", record)
     return latencies_ms
 
 

@@ -301,7 +301,7 @@ def test_timely_receipt_grows_the_window_until_a_batch_is_applied(received_at, i
     if is_measured:
         batches.pop_applied(first.seq, received_at)
     batches.on_received(last.seq, received_at)
-    assert batches.window.limit_bytes == (900_000 if has_grown else INITIAL_WINDOW_BYTES)
+    assert batches.window.limit == (900_000 if has_grown else INITIAL_WINDOW_BYTES)
 
 
 def test_lease_renewal_passes_a_backlog():
@@ -375,4 +375,4 @@ def test_deadlines_and_owner_counts_stay_exact(seed):
             owner_counts = Counter(each.owner for each in batches.waiters())
             assert {owner: count for owner, (count, _) in usage.items()} == owner_counts
     batches.tick(2 * MAX_REQUEST_DURATION_MS)
-    assert (batches.waiting_commands, batches.window.used_bytes, batches.unapplied()) == (0, 0, [])
+    assert (batches.waiting_commands, batches.window.used, batches.unapplied()) == (0, 0, [])

@@ -28,5 +28,5 @@ def test_late_batch_shrinks_the_window_to_the_target(conditions, batch_bytes, ta
     window = ProposalWindow(1 << 20)
     for name, value in {"round_trip_ms": 0, **conditions}.items():
         setattr(window, name, value)
-    window.adapt(BYTES_PER_MS * LATENCY_MS, 0, LATENCY_MS, timeout_ms=6_000, batch_bytes=batch_bytes)
-    assert window.limit_bytes == BYTES_PER_MS * target_ms
+    window.measure(BYTES_PER_MS * LATENCY_MS, 0, LATENCY_MS, timeout_ms=6_000, batch_bytes=batch_bytes)
+    assert window.limit == BYTES_PER_MS * target_ms

@@ -75,7 +75,7 @@ class Cluster:
             self._busy_until[node] = ended_at = self.now + duration_ms
             queue.work_window.record_busy_time(self.now, ended_at)
             if origin == node and (batch := queue.pop_applied(seq, self.now)):
-                queue.work_window.record_work(batch.work, len(batch.commands), duration_ns)
+                batch.apply_ns = duration_ns
                 queue.record_latencies([batch], committed_at, ended_at, len(self.queues))
                 for _, request in batch.list_requests():
                     self._complete(request, ended_at)
@@ -160,7 +160,7 @@ def test_large_renewals_do_not_wait_for_other_writes_of_their_user():
     assert set(range(100, 150)) <= set(cluster.applied_numbers[b"a"])
 
 
-def test_renewals_of_50_000_leases_pass_a_backlog_on_a_slow_cluster():
+def test_renewals_of_50_000_leases_pass_the_queue_on_a_slow_cluster():
     cluster = Cluster(commit_ms=400)
     for _ in range(100):
         cluster.repeat(b"a", size=150_000)
@@ -184,7 +184,7 @@ def test_burst_after_idle_time_does_not_pause():
 def test_replay_at_the_start_causes_no_pause(tmp_path):
     writes = SteppedKv(tmp_path).kv.writes
     writes.record_latencies(committed_at=0, started_at=0, ended_at=20_000)
-    writes.batches.work_window.start_pause(50_000, member_count=3, now=20_000)
+    writes.batches.work_window.start_pause(50_000_000, member_count=3, now=20_000)
     assert not writes.batches.work_window.is_paused(50_000, now=20_000)
 
 
@@ -215,4 +215,4 @@ def test_each_user_keeps_its_order_through_losses_and_expiries(seed):
     assert len(applied_numbers) == 4
     assert all(each == sorted(each) for each in applied_numbers.values())
     queue.tick(100_000)
-    assert (queue.unapplied(), queue.work_window.used_work, queue._turns._writes_by_user) == ([], 0, {})
+    assert (queue.unapplied(), queue.work_window.used, queue._turns._writes_by_user) == ([], 0, {})

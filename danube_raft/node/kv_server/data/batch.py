@@ -27,6 +27,7 @@ class Batch:
     """Commands that share a log entry, with their request sizes and waiters. A waiter is None after its response."""
 
     __slots__ = (
+        "apply_ns",
         "arrived_at",
         "commands",
         "cost_by_user",
@@ -38,6 +39,7 @@ class Batch:
         "is_shared",
         "items",
         "load_bytes",
+        "load_work",
         "may_be_duplicate",
         "position",
         "proposed_at",
@@ -83,7 +85,10 @@ class Batch:
         self.timeout_ms = 0
         """The shortest timeout of its requests, when it was proposed."""
         self.load_bytes = 0
-        """The bytes in flight when it was proposed, including its own."""
+        self.load_work = 0
+        """The bytes and the work in flight when it was proposed, including its own."""
+        self.apply_ns = 0
+        """How long it has taken to apply, if it has work."""
         self.may_be_duplicate = True
 
     @property

@@ -15,8 +15,8 @@ Invariants:
 - A queued batch is in no entry that can be applied, and only a queued batch is proposed. A payload is therefore sent
   again only after its loss is certain. A timer sends a *loss check*, an empty batch that fences what was lost.
 - After a rejection or a change of term, only loss checks are sent until the affected batches are applied or fenced.
-- A user's writes are proposed in order of arrival, and users take turns (`write_turns.py`). Lease renewals pass a
-  backlog, so that it does not expire their leases.
+- A user's writes are proposed in order of arrival, and users take turns (`write_turns.py`). Lease renewals pass the
+  queue, so that it does not expire their leases.
 - Only an entry that was applied locally fences, because a snapshot does not record which batches were skipped.
 - A request gets exactly one response. At its deadline, that is `Uncertain` if it is in flight. A queued request is
   rejected and removed, at its deadline or when it cannot meet it any more.
@@ -175,9 +175,7 @@ class BatchQueue:
                 limit.check(waiter)
 
         batch = self._open_batch
-        may_wait = (
-            work or self.queued or self._open_batches_by_user or self.waiting_bytes + size > self.window.limit_bytes
-        )
+        may_wait = work or self.queued or self._open_batches_by_user or self.waiting_bytes + size > self.window.limit
         if may_wait:
             batch = self._choose_batch(command, size, work, waiter.user if isinstance(waiter, ClientRequest) else user)
             batch.work += work
@@ -222,8 +220,7 @@ class BatchQueue:
 
     def _can_renewal_pass(self, size: int, work: int) -> bool:
         renewals = self._open_renewals
-        renewal_work = self.work_window.renewal_work + renewals.work
-        if work and not self.work_window.has_space(renewal_work, self.window.disk_latency_ms):
+        if work and not self.work_window.can_renew(renewals.work, self.window.disk_latency_ms):
             return False
         return renewals.size + size <= self._config.batch_max_bytes
 
@@ -243,7 +240,7 @@ class BatchQueue:
         return self._open_batch.held_count > 0
 
     def hold_last_command(self, until: int) -> None:
-        """Let the command that was just added wait for others until this time, unless there is a backlog."""
+        """Let the command that was just added wait for others until this time, unless batches are queued."""
         if not (self.queued or self._closed_batches or self._open_batches_by_user):
             self._open_batch.held_count += 1
             self._open_batch.held_until = min(self._open_batch.held_until, until)
@@ -310,7 +307,7 @@ class BatchQueue:
         if self.work_window.is_paused(batch.work, now):
             self._resumes_at = self.work_window.paused_until
             return False
-        return self.work_window.has_space(self.work_window.used_work, self.window.disk_latency_ms)
+        return self.work_window.used < self.work_window.limit
 
     def _start_timers(self, batch: Batch, now: int) -> None:
         batch.arrived_at = now
@@ -323,11 +320,12 @@ class BatchQueue:
         if batch.position >= 0:
             self._turns.record_turn(batch, len(self.queued))
             batch.position = FIRST_PROPOSED_POSITION + self.last_seq
-        self.window.used_bytes += batch.size
+        self.window.used += batch.size
         if batch.work:
             self._add_work_in_flight(batch, batch.work)
+            batch.load_work = 0 if batch.is_renewals else self.work_window.used
         batch.proposed_at = now
-        batch.load_bytes = self.window.used_bytes
+        batch.load_bytes = self.window.used
         batch.timeout_ms = batch.deadline - batch.arrived_at
 
         payload = batch.pack()
@@ -339,7 +337,7 @@ class BatchQueue:
         if batch.is_renewals:
             self.work_window.renewal_work += work
         else:
-            self.work_window.used_work += work
+            self.work_window.used += work
 
     def _check_if_overdue(self, now: int) -> list[Propose]:
         """Return a loss check if the oldest batch in flight is overdue, or if a seq is awaited."""
@@ -377,7 +375,7 @@ class BatchQueue:
         has_deadline = batch.timeout_ms <= MAX_REQUEST_DURATION_MS
         if has_deadline:
             oldest_batch = next(iter(self._in_flight.values()))
-            self.window.adapt(batch.load_bytes, oldest_batch.proposed_at, now, batch.timeout_ms, is_applied=False)
+            self.window.measure(batch.load_bytes, oldest_batch.proposed_at, now, batch.timeout_ms, is_applied=False)
 
     def on_rejected(self, seq: int, by_other_node: bool, now: int) -> None:
         """Handle a rejected proposal. Another node's rejection proves no loss if the network repeats messages."""
@@ -406,7 +404,7 @@ class BatchQueue:
         self._release_batch(batch)
         has_deadline = batch.timeout_ms <= MAX_REQUEST_DURATION_MS
         if has_deadline and not batch.is_renewals:
-            self.window.adapt(batch.load_bytes, batch.proposed_at, now, batch.timeout_ms, batch_bytes=batch.size)
+            self.window.measure(batch.load_bytes, batch.proposed_at, now, batch.timeout_ms, batch_bytes=batch.size)
         return batch
 
     def requeue_unapplied(self, batch: Batch) -> None:
@@ -428,7 +426,7 @@ class BatchQueue:
 
     def _pop_in_flight(self, seq: int) -> Batch:
         batch = self._in_flight.pop(seq)
-        self.window.used_bytes -= batch.size
+        self.window.used -= batch.size
         if batch.work:
             self._add_work_in_flight(batch, -batch.work)
         return batch
@@ -460,8 +458,10 @@ class BatchQueue:
         """Record the latency of applied batches, log their slow requests, and pause after their work."""
         for batch in batches:
             self.work_window.commit_latency_ms = committed_at - batch.proposed_at
+            if batch.load_work:
+                self.work_window.measure(batch, self.window.disk_latency_ms)
             if batch.work:
-                self.work_window.start_pause(batch.work, member_count, now)
+                self.work_window.start_pause(batch.apply_ns, member_count, now)
 
             duration_ms = now - batch.arrived_at
             previous_count = self._command_count_by_latency_ms.get(duration_ms, 0)

@@ -1,33 +1,25 @@
-"""Limits the bytes that a node has proposed and not yet applied, like the congestion window of TCP.
+"""The window (`flow/window.py`) for the bytes that a node has proposed and not yet applied, and its target latency.
 
 A proposal cannot be withdrawn. Without a limit, an overload would fill the links and the log with writes that commit
 only after their clients have given up. The excess therefore waits in `batch_queue.py`, where it can still be rejected.
-
-The window holds what the cluster completes within a *target latency*, because every write waits for the bytes in
-flight. Each applied batch measures that amount by Little's law, whether the bottleneck is a link, a disk or a CPU:
-
-    bytes in flight when it was proposed × target latency / its latency
 
 The target is one second, and at most a third of the writes' timeout. Long round trips and slow disks raise it to that
 limit, as does a window with too few batches, or with less than this node's share (`consensus/member_share.py`).
 Delays that fewer bytes would not shorten are added: a slow fsync, and the lag of a follower behind the writes of other
 nodes (`consensus/follower_lag.py`).
 
-A light load measures too little, so only a batch that has missed its target shrinks the window.
-
 On slow disks, the first measurement takes a whole fsync. Until then, the window grows by what a quorum has *received*.
 """
 
 from __future__ import annotations
 
+from danube_raft.flow.window import Window
 from danube_raft.wire.local import UNKNOWN_ROUND_TRIP_MS
 
 INITIAL_WINDOW_BYTES = 256 << 10
 MIN_WINDOW_BYTES = 64 << 10
 LIGHT_LOAD_BYTES = 32 << 10
-"""A lower load says nothing about the capacity, or about the latency of a backlog."""
-MAX_GROWTH_FACTOR = 3
-"""The window grows to at most this multiple of a proven load, because a shaped link passes short bursts unshaped."""
+"""A lower load says nothing about the capacity, or about the latency of a full window."""
 MIN_BATCHES_PER_WINDOW = 3
 """A burst is split, because one batch could occupy a narrow link beyond the deadlines of all its writes."""
 REMAINING_TIME_FRACTION = 0.75
@@ -45,14 +37,13 @@ LAG_FACTOR = 2
 """The other nodes keep the latency at their target. With the lag alone, the window could not grow as the lag does."""
 
 
-class ProposalWindow:
+class ProposalWindow(Window):
     """The bytes in flight, and their limit."""
 
     def __init__(self, batch_max_bytes: int) -> None:
+        super().__init__(INITIAL_WINDOW_BYTES, MIN_WINDOW_BYTES)
         self._configured_batch_bytes = batch_max_bytes
         self.max_batch_bytes = min(batch_max_bytes, INITIAL_WINDOW_BYTES // MIN_BATCHES_PER_WINDOW)
-        self.limit_bytes = INITIAL_WINDOW_BYTES
-        self.used_bytes = 0
         self._bytes_per_ms = INITIAL_WINDOW_BYTES / 1_000
         self.disk_latency_ms = 0
         self.foreign_lag_ms = 0
@@ -69,9 +60,9 @@ class ProposalWindow:
         The batch itself may overshoot, or else a window of one large batch could never measure a second.
         """
         timely_bytes = self._bytes_per_ms * remaining_ms * REMAINING_TIME_FRACTION
-        return self.used_bytes < max(LIGHT_LOAD_BYTES, min(self.limit_bytes, timely_bytes))
+        return self.used < LIGHT_LOAD_BYTES or (self.used < self.limit and self.used < timely_bytes)
 
-    def adapt(
+    def measure(
         self, load_bytes: int, since: int, now: int, timeout_ms: int, *, batch_bytes: int = 0, is_applied: bool = True
     ) -> None:
         """Adapt to `load_bytes` that were applied, or only received, between these times. `batch_bytes` came last."""
@@ -88,13 +79,10 @@ class ProposalWindow:
         elif self._measured_at > since or latency_ms > target_ms:
             return
 
-        capacity_bytes = load_bytes * target_ms // max(latency_ms, 1)
-        if latency_ms <= target_ms:
-            self.limit_bytes = max(self.limit_bytes, min(capacity_bytes, MAX_GROWTH_FACTOR * load_bytes))
-        else:
-            self.limit_bytes = max(capacity_bytes, MIN_WINDOW_BYTES)
-        self._bytes_per_ms = max(capacity_bytes, self.limit_bytes) / target_ms
-        self.max_batch_bytes = min(self._configured_batch_bytes, self.limit_bytes // MIN_BATCHES_PER_WINDOW)
+        latency_ms = max(latency_ms, 1)
+        self.adapt(load_bytes, latency_ms, target_ms)
+        self._bytes_per_ms = max(load_bytes / latency_ms, self.limit / target_ms)
+        self.max_batch_bytes = min(self._configured_batch_bytes, int(self.limit) // MIN_BATCHES_PER_WINDOW)
 
     def _compute_max_target_ms(self, timeout_ms: int) -> int:
         max_queue_ms = min(max(timeout_ms // 3, MIN_TARGET_LATENCY_MS), MAX_TARGET_LATENCY_MS)

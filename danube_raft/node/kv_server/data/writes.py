@@ -234,7 +234,7 @@ class WriteService(Service):
     def _apply_timed(self, entry: Entry, batch: Batch) -> list[Result] | None:
         started_ns = self._stopwatch()
         results = self._replica.machine.apply(entry, batch.items)
-        self.batches.work_window.record_work(batch.work, len(batch.commands), self._stopwatch() - started_ns)
+        batch.apply_ns = self._stopwatch() - started_ns
         return results
 
     def _respond_to_duplicates(self, batch: Batch) -> None:
