@@ -97,6 +97,12 @@ class FairQueue(Generic[ItemT]):
         self._uncharged = user, user_tag, connection, connection_tag
         return self.items_by_user[user][connection].popleft()
 
+    def put_back(self, item: ItemT) -> None:
+        """Between `pop` and `charge`, make an unfinished item the next of its connection again."""
+        assert self._uncharged is not None
+        user, _, connection, _ = self._uncharged
+        self.items_by_user[user][connection].appendleft(item)
+
     def charge(self, cost: float) -> None:
         """Record the cost of the item that `pop` has returned."""
         assert self._uncharged is not None

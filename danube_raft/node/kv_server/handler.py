@@ -82,7 +82,6 @@ from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import local
 from danube_raft.wire.client import CLIENT_ID, OP, REQUEST_ID, TIMEOUT_MS, Request, check
 from danube_raft.wire.codec import new_tuple
-from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.entry import entry_bytes
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS, MAX_TXN_OPERATIONS
 from danube_raft.wire.status import KvStatus
@@ -348,6 +347,7 @@ class KvServer(Handler):
             key = self.access.resolve_sender(envelope, key)
         sender = self.access.identify_for_audit(message, key)
         needs_authentication = self.access.has_cluster_key or key != ""
+        user = self.access.find_user(key)
         is_internal = envelope[0].startswith(INTERNAL_IDENTITY_PREFIX)
 
         requests, undecodable = self._body_splitter.split(body)
@@ -359,7 +359,8 @@ class KvServer(Handler):
         usage_collector = replica.replies.usage
         for raw_request, size in requests:
             try:
-                user_name = self.access.authenticate(key).user if needs_authentication else ""
+                if needs_authentication:
+                    self.access.authenticate(key)
                 fields = (check if size <= MAX_TXN_OPERATIONS else self._check_large)(raw_request, is_internal)
                 if fields[OP] not in self._request_handlers:
                     raise ProtocolVersion(f"{fields[OP]} is not a client operation")
@@ -399,13 +400,11 @@ class KvServer(Handler):
                         None,  # logged_sender
                         is_internal,  # is_exempt
                         0,  # first_chunk_time_ms
-                        connection if key in ("", ANONYMOUS) else user_name,  # user
+                        connection if user is None else user,
                         connection,
                         is_internal,
                     ),
                 )
-                if self._intake.pauses.heavy_users and len(body) < MIN_LARGE_BODY_BYTES:
-                    self._intake.record_small_request(request, now)
                 if not self._try_serve(request, now, self._memory_waiters.requests.waiting_commands > 0):
                     self._memory_waiters.add(request)
 

@@ -4,7 +4,6 @@ import itertools
 
 import pytest
 
-from danube_raft.node import pauses
 from danube_raft.node.handler import CLIENTS, FromClient
 from danube_raft.node.kv_server.clients import intake
 from danube_raft.wire.client import REPLY_REQUEST_ID, pack_request, unpack_replies
@@ -75,7 +74,7 @@ def test_small_body_stays_behind_large_bodies_of_its_connection(node):
 
 
 def test_full_queue_serves_bodies_on_arrival_and_rejects_none(node, monkeypatch):
-    monkeypatch.setattr(intake, "MAX_QUEUED_BYTES", 3 * LARGE_BYTES)
+    monkeypatch.setattr(intake, "MAX_QUEUED_BYTES", 4 * LARGE_BYTES)
     for request_id in HEAVY_IDS:
         send(node, "heavy", 1, request_id)
     assert run_iteration(node) == [*HEAVY_IDS[:-1]]
@@ -90,31 +89,3 @@ def test_unknown_keys_do_not_share_the_turn_of_the_admin(node):
         send(node, "removed", request_id, request_id)
     send(node, "admin", 1, 1)
     assert 1 in run_until_idle(node)[:3]
-
-
-@pytest.fixture
-def slow_node(node, monkeypatch):
-    """A node that has served one body of the heavy user in 500 ms, and is serving the second."""
-    times = itertools.count(step=500_000_000)
-    monkeypatch.setattr(node.kv._intake, "_stopwatch", lambda: next(times))
-    for request_id in HEAVY_IDS:
-        send(node, "heavy", request_id, request_id)
-    assert run_iteration(node) + run_iteration(node) == [*HEAVY_IDS[:2]]
-    return node
-
-
-def test_long_body_is_followed_by_a_pause_beside_a_light_user(slow_node):
-    send(slow_node, "light", 1, 1, key_bytes=1)
-    assert run_until_idle(slow_node) == [1]
-    slow_node.now += 99
-    assert run_until_idle(slow_node) == []
-    slow_node.now += 1
-    assert run_until_idle(slow_node) == [HEAVY_IDS[2]]
-
-    slow_node.now += pauses.ACTIVE_FOR_MS
-    assert run_until_idle(slow_node) == [*HEAVY_IDS[3:]]
-
-
-def test_lone_user_never_pauses(slow_node):
-    send(slow_node, "heavy", 1, 1, key_bytes=1)
-    assert run_until_idle(slow_node) == [1, *HEAVY_IDS[2:]]

@@ -2,7 +2,7 @@
 
 Deleting a key takes a few microseconds on every replica, and no other write is applied during that time. A request
 that deletes more than a few keys is therefore queued here until the earlier ones are applied. Users take turns,
-measured in keys (`node/fair_queue.py`). All other requests go straight to `writes.py`.
+measured in keys (`flow/queue.py`). All other requests go straight to `writes.py`.
 
 With `in_steps`, a `delete_prefix` of more than `delete_max_keys` keys spans several revisions. This node deletes most
 of the keys in chunks (`DeleteChunks`), interleaved with other large deletes. It then proposes the request itself, which
@@ -34,10 +34,10 @@ from operator import attrgetter
 from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout, TooManyOperations, Uncertain
+from danube_raft.flow.queue import FairQueue
 from danube_raft.kv.deletion import max_deleted_keys, next_delete_chunk
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import BEHIND_HORIZON, RESULT_STATUS_INDEX, Result, error_message
-from danube_raft.node.fair_queue import FairQueue
 from danube_raft.node.kv_server.cleanup.proposal_pacer import ProposalPacer
 from danube_raft.node.kv_server.cleanup.retention import effective_max_events
 from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimit
@@ -167,7 +167,7 @@ class DeletePacer(Service):
         self._rejection = RejectOp(limit=self._max_unchunked_keys, is_size_limit=False)
         self._pending_deletes = PendingRequests[LargeDelete](QueueLimit(replica.config, "large deletes"))
         self._delete_queue: FairQueue[LargeDelete] = FairQueue()
-        """The requests of `_pending_deletes`, by user. May also contain completed requests."""
+        """The requests of `_pending_deletes`. May also contain completed requests."""
         self._request_count = 0
         self._proposal_pacer = ProposalPacer()
 
@@ -208,7 +208,7 @@ class DeletePacer(Service):
 
     def _queue(self, delete: LargeDelete) -> None:
         first_cost = min(delete.key_count, self._max_unchunked_keys)
-        self._delete_queue.push(delete.request.user, delete, first_cost=first_cost)
+        self._delete_queue.push(delete.request.user, delete.request.connection, delete, first_cost)
         self.wake()
 
     def _count_affected_keys(self, op: Operation[Any]) -> int:
@@ -247,7 +247,7 @@ class DeletePacer(Service):
             self._fail(delete, "the deadline passed", error)
         self._proposal_pacer.update(now, self._replica.apply_ms)
         queue = self._delete_queue
-        while queue.items_by_client and now >= self._proposal_pacer.ready_at:
+        while queue.items_by_user and now >= self._proposal_pacer.ready_at:
             delete = queue.peek()
             if delete.is_finished:
                 queue.pop()
@@ -258,7 +258,7 @@ class DeletePacer(Service):
                 self._advance_chunked_delete(queue.pop(), delete.chunks, now)
                 queue.charge(self._max_keys_per_chunk)
         self.wake(self._pending_deletes.deadline)
-        if queue.items_by_client:
+        if queue.items_by_user:
             self.wake(self._proposal_pacer.ready_at)
 
     def _propose_unchunked_deletes(self, now: int) -> None:
@@ -266,7 +266,7 @@ class DeletePacer(Service):
         queue = self._delete_queue
         batched_deletes: list[LargeDelete] = []
         key_count = 0
-        while queue.items_by_client:
+        while queue.items_by_user:
             delete = queue.peek()
             key_count += delete.key_count
             if batched_deletes and (delete.chunks is not None or key_count > self._max_keys_per_chunk):
@@ -282,7 +282,7 @@ class DeletePacer(Service):
             except DanubeRaftError as error:
                 self._replica.reject(delete.request, error)
 
-        # In a backlog, the marker passes the deletes, or else one user's queued writes would stop all large deletes.
+        # While writes are queued, the marker passes the deletes, or else one user could stop all large deletes.
         largest_delete = max(batched_deletes, key=attrgetter("key_count"))
         user = None if self._write_service.batches.queued else largest_delete.request.user
         self._propose(_MARKER, NO_SENDER, now, user)
@@ -321,7 +321,7 @@ class DeletePacer(Service):
         elif chunks.next_serial <= chunks.proposed_serial:
             # The chunks' session could not be created because the session limit is reached.
             delete.chunks = None
-            self._delete_queue.push(delete.request.user, delete, overtakes=True)
+            self._delete_queue.put_back(delete)
         elif needs_chunk and can_add_chunk:
             self._propose_chunk(delete, chunks, now)
         else:
@@ -334,12 +334,12 @@ class DeletePacer(Service):
             _, session, serial, low_water = command[:ARGUMENTS]
             command = build_command(self._rejection, session=session, serial=serial, low_water=low_water)
         delete.is_final_command_proposed = True
-        self._delete_queue.push(delete.request.user, delete, overtakes=True)
+        self._delete_queue.put_back(delete)
         self._propose(command, delete.request.sender, now)
 
     def _propose_chunk(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
         if chunks.must_be_atomic:
-            self._delete_queue.push(delete.request.user, delete, overtakes=True)
+            self._delete_queue.put_back(delete)
             self._propose_as_chunk(self._rejection, delete, chunks, now)
             return
 
@@ -352,11 +352,11 @@ class DeletePacer(Service):
             and history.next_compaction_revision(max_events, config.history_max_bytes) is not None
         )
         if awaits_compaction:
-            self._delete_queue.push(delete.request.user, delete, overtakes=True)
+            self._delete_queue.put_back(delete)
             self._proposal_pacer.ready_at = now + COMPACTION_CHECK_INTERVAL_MS
             return
 
-        self._delete_queue.push(delete.request.user, delete)
+        self._delete_queue.push(delete.request.user, delete.request.connection, delete)
         prefix = delete.request.parse(DeletePrefixOp).prefix
         condition, steps = next_delete_chunk(history, self._replica.machine.reserved, prefix, self._max_keys_per_chunk)
         self._propose_as_chunk(TxnOp(compare=(condition,), then=steps), delete, chunks, now)

@@ -203,6 +203,16 @@ class Access(Service):
             return key_owner
         return MEMBER_CREDENTIAL if self._is_member(key) else None
 
+    def find_user(self, key: str) -> str | None:
+        """Return the `ClientRequest.user` of a key, or None if its connection counts as the user.
+
+        All unknown keys count as one user.
+        """
+        if key in ("", ANONYMOUS):
+            return None
+        key_owner = self.find_key_owner(key)
+        return NO_CREDENTIALS_PLACEHOLDER_KEY if key_owner is None else key_owner.user
+
     def find_keys_of_same_user(self, key: str) -> Sequence[str]:
         """Return all credentials of the user who owns `key`, or none if no user owns it."""
         return self._replica.machine.users.find_keys_of_same_user(key)

@@ -16,21 +16,19 @@ To keep event-loop iterations short, all reading requests share a per-iteration 
 response bytes. `ReadQueue` serves a request on arrival if budget remains and its queue is empty. Otherwise the request
 is deferred. Requests and watches each get half of the budget, so that neither starves the other.
 
-Deferred requests share the budget by fair queuing (`node/fair_queue.py`) on two levels: among users, and among the
-connections of each user. More connections therefore gain a user nothing, and a light connection does not wait for the
-queue of a heavy one. A connection without a user counts as a user of its own.
+Deferred requests share the budget by fair queuing (`flow/queue.py`).
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from danube_raft.config import NEVER
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout
+from danube_raft.flow.queue import FairQueue
 from danube_raft.kv import reads as pages
-from danube_raft.node.fair_queue import FairQueue
 from danube_raft.node.kv_server.clients.queues import QueueLimit
 from danube_raft.node.kv_server.clients.requests import (
     STAGE_APPLY,
@@ -105,10 +103,7 @@ class ReadQueue(Service):
         self._visited_key_count = 0
         self._last_budget_reset_iteration = 0
 
-        self._requests_by_user: dict[Hashable, FairQueue[tuple[ClientRequest, ReadHandler]]] = {}
-        """The queued requests of each user, by connection."""
-        self._users: FairQueue[Hashable] = FairQueue()
-        """The user of each queued request."""
+        self._requests: FairQueue[tuple[ClientRequest, ReadHandler]] = FairQueue()
         self.closed_connections: set[bytes] = set()
         """Identities of closed connections that may still have queued requests."""
         self.waiting_commands = 0
@@ -117,7 +112,7 @@ class ReadQueue(Service):
         """Shared by all pending reads, whatever they wait for."""
 
     def waiters(self) -> list[ClientRequest]:
-        return [request for requests in self._requests_by_user.values() for request, _ in requests]
+        return [request for request, _ in self._requests]
 
     def spend_budget(self, work_units: int, size: int) -> None:
         """Charge a request to the budget: `work_units` keys or events visited, and `size` response bytes."""
@@ -144,7 +139,7 @@ class ReadQueue(Service):
 
     def serve(self, request: ClientRequest, read_handler: ReadHandler, now: int) -> None:
         """Serve or queue a new request. Raises Overloaded, and any error of `read_handler`."""
-        if self._requests_by_user or self._is_budget_spent():
+        if self.waiting_commands or self._is_budget_spent():
             self.limit.check(request, reserve=False)
             self.add(request, read_handler)
         else:
@@ -152,7 +147,7 @@ class ReadQueue(Service):
 
     def resume(self, request: ClientRequest, read_handler: ReadHandler, now: int) -> None:
         """Like `serve`, for a request that has already passed the queue limit. An error becomes its response."""
-        if self._requests_by_user or self._is_budget_spent():
+        if self.waiting_commands or self._is_budget_spent():
             self.add(request, read_handler)
             return
         try:
@@ -163,13 +158,8 @@ class ReadQueue(Service):
     def add(self, request: ClientRequest, read_handler: ReadHandler) -> None:
         """Queue a request without checking the queue limit. It is served in this iteration if the budget allows."""
         self.closed_connections.discard(request.envelope[0])
-        connection = request.connection
-        user = request.user
-        if user not in self._requests_by_user:
-            self._requests_by_user[user] = FairQueue()
         first_cost = 0.0 if request.fields[OP] in _SINGLE_KEY_OPERATIONS else self._scan_cost
-        self._requests_by_user[user].push(connection, (request, read_handler), first_cost)
-        self._users.push(user, user, first_cost)
+        self._requests.push(request.user, request.connection, (request, read_handler), first_cost)
 
         self.waiting_commands += 1
         self.waiting_bytes += request.size
@@ -177,22 +167,20 @@ class ReadQueue(Service):
         self.wake()
 
     def tick(self, now: int) -> None:
-        while self._requests_by_user and not self._is_budget_spent():
+        while self.waiting_commands and not self._is_budget_spent():
             self._serve_next(now)
-        if self._requests_by_user:
+        if self.waiting_commands:
             self.wake()
         else:
             self.closed_connections.clear()
 
     def connection_closed(self, identity: bytes) -> None:
         """Drop the queued requests of a closed connection. The handler of a poll drops it itself."""
-        if self._requests_by_user:
+        if self.waiting_commands:
             self.closed_connections.add(identity)
 
     def _serve_next(self, now: int) -> None:
-        user = self._users.pop()
-        requests = self._requests_by_user[user]
-        request, read_handler = requests.pop()
+        request, read_handler = self._requests.pop()
         self.waiting_commands -= 1
         self.waiting_bytes -= request.size
         self.limit.release(request)
@@ -209,11 +197,7 @@ class ReadQueue(Service):
         max_work_units, max_bytes = self._budget_per_iteration
         work_units = max(work_units_before - self._work_budget_left, WORK_UNITS_PER_REQUEST)
         response_bytes = bytes_before - self._response_budget_bytes
-        cost = max(work_units / max_work_units, response_bytes / max_bytes)
-        requests.charge(cost)
-        self._users.charge(cost)
-        if not requests.items_by_client:
-            del self._requests_by_user[user]
+        self._requests.charge(max(work_units / max_work_units, response_bytes / max_bytes))
 
 
 class ReadService(Service):

@@ -4,8 +4,9 @@ A user with few queued writes adds them to the *shared* batches, because an entr
 would cost more than their writes. Any other user gets batches of its own. The shared batches together take turns like
 one more user.
 
-This is fair queuing in virtual time, as in `node/fair_queue.py`, but the costs are known in advance. So each batch
-gets its position when it is queued, and the queue is one sorted list:
+This is fair queuing in virtual time, as in `flow/queue.py`. That class does not fit here, because a shared batch
+belongs to many users, and a batch leaves the queue at its deadline. The costs are known in advance, so each batch gets
+its position when it is queued, and the queue is one sorted list:
 
     position = start + cost
 
