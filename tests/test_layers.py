@@ -32,7 +32,7 @@ MAY_IMPORT = {
     "backup": BASE_PACKAGES | {"storage", "backup"},
     "client": {"wire", "net", "eintr", "greenlets", "errors", "client", "__init__"},
     "node": BASE_PACKAGES | NODE_PACKAGES,
-    "etcd/grpc": {"etcd/grpc", "log_rate_limiter"},
+    "etcd/grpc": {"etcd/grpc", "flow", "log_rate_limiter"},
     "etcd/files": BASE_PACKAGES | {"kv", "etcd/files"},
     "etcd/api": BASE_PACKAGES | NODE_PACKAGES | {"etcd/grpc", "etcd/files", "etcd/api"},
     "etcd/swap": BASE_PACKAGES | NODE_PACKAGES | {"etcd/files", "etcd/swap"},

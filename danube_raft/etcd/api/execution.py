@@ -19,8 +19,8 @@ from danube_raft.errors import Overloaded, Timeout, Uncertain
 from danube_raft.etcd.api.flow.call_queue import StartedCall
 from danube_raft.etcd.api.flow.client_ids import assign_client_id, assign_release_id
 from danube_raft.etcd.api.flow.cpu_turns import TakeCpuTurn
+from danube_raft.etcd.api.flow.large_read_queue import LargeRead, LargeResult, WaitForMemory
 from danube_raft.etcd.api.flow.node_link import BACKLOG_TIMEOUT_REPLY, CONNECTION_LOST_REPLY, find_holder
-from danube_raft.etcd.api.flow.turns import TakeTurn, Turn, TurnResult
 from danube_raft.etcd.api.procedure import (
     MAX_DEADLINE_MARGIN_S,
     NODE_REQUEST_TIMEOUT_MS,
@@ -76,7 +76,7 @@ class Execution:
     """Its place in a window, which it leaves before it waits for anything but the node's capacity."""
     is_release: bool = False
     """Whether the call releases a lock, a leadership or a lease."""
-    _turn: Turn | None = None
+    _large_read: LargeRead | None = None
     _has_waited_for_cpu: bool = False
     _is_cleaning_up: bool = False
     _is_cancelled: bool = False
@@ -99,14 +99,14 @@ class Execution:
 
         if self._last_op_name == _WATCH_POLL_OP_NAME:
             self._client.link.abandon(self._request_id)
-        elif self._turn is not None and self._turn.resume is not None:
-            self._turn.release()
+        elif self._large_read is not None and self._large_read.resume is not None:
+            self._large_read.release()
             self.step(CONNECTION_LOST_REPLY)
         elif self._last_op_name and not self._is_cleaning_up:
             self._client.link.cancel(self._request_id)
 
     def step(self, reply: WireReply | None, turn_error: EtcdError | None = None) -> None:
-        """Resume the procedure with a reply or with the outcome of `TakeTurn`, or start it."""
+        """Resume the procedure with a reply or with the outcome of `WaitForMemory`, or start it."""
         if self._is_cancelled and self._last_op_name in _CANCELLABLE_READ_OP_NAMES:
             # Drop the result. Otherwise the procedure could acquire a lock for a client that is gone.
             reply = CONNECTION_LOST_REPLY
@@ -130,9 +130,9 @@ class Execution:
         except StopIteration as stop:
             self._last_op_name = ""
             self._leave_window()
-            turn = self._turn
-            self._turn = None
-            self._on_result(stop.value if turn is None else TurnResult(stop.value, turn))
+            read = self._large_read
+            self._large_read = None
+            self._on_result(stop.value if read is None else LargeResult(stop.value, read))
         except EtcdError as error:
             self._fail(error.with_traceback(None))
         except Exception:
@@ -143,8 +143,8 @@ class Execution:
                 self._retryable_request = node_request
                 if not (self._client.link.cpu_turns.followers_by_connection and self._try_follow(node_request)):
                     self._send(node_request, self.step)
-            elif isinstance(node_request, TakeTurn):
-                self._take_turn(node_request)
+            elif isinstance(node_request, WaitForMemory):
+                self._wait_for_memory(node_request)
             else:
                 self._wait_for_cpu(node_request)
 
@@ -159,10 +159,8 @@ class Execution:
             self.slot.queue.record_loss(self.slot)
 
         self._leave_window(has_timed_out=has_timed_out)
-        if self._turn is not None:
-            self._turn.release()
-            if self._is_cancelled or (self.deadline is not None and self.deadline <= monotonic()):
-                self._turn.lane.lifo.record_loss(self._turn.exchange.connection)
+        if self._large_read is not None:
+            self._large_read.release()
         self._on_error(error)
 
     def _leave_window(self, *, has_timed_out: bool = False) -> None:
@@ -214,20 +212,20 @@ class Execution:
             return False
         return remaining_s <= 0 or remaining_s <= turn_request.estimate_min_duration_s()
 
-    def _take_turn(self, turn_request: TakeTurn) -> None:
+    def _wait_for_memory(self, request: WaitForMemory) -> None:
         assert self._exchange is not None
-        lane = self._client.link.lanes[turn_request.lane_name]
+        queue = self._client.link.large_reads.queues[request.kind]
         self._last_op_name = ""
         self._leave_window()
         if self._is_cancelled:
             self.step(CONNECTION_LOST_REPLY)
             return
 
-        if self._turn is None or self._turn.lane is not lane:
-            if self._turn is not None:
-                self._turn.release()
-            self._turn = Turn(lane, self._exchange, turn_request.ticket)
-        lane.take(self._turn, turn_request.held_bytes, partial(self.step, None))
+        if self._large_read is None or self._large_read.queue is not queue:
+            if self._large_read is not None:
+                self._large_read.release()
+            self._large_read = LargeRead(queue, self._find_user(), self._exchange, request.share)
+        queue.wait(self._large_read, request.held_bytes, partial(self.step, None))
 
     def _resend_after_read_barrier(self, node_request: NodeRequest, barrier_reply: WireReply) -> None:
         if barrier_reply[REPLY_STATUS]:
@@ -274,8 +272,9 @@ class Execution:
             if self.is_release:
                 client_id = assign_release_id(self._exchange.connection)
             else:
-                # A lane counts as a client, or else all of it would wait for the other reads of one connection.
-                client_id = assign_client_id(self._exchange.connection if self._turn is None else self._turn.lane)
+                # Large reads count as one client, or else all would wait for the other reads of one connection.
+                read = self._large_read
+                client_id = assign_client_id(self._exchange.connection if read is None else read.queue)
             if self._client.link.cpu_turns.pauses.heavy_users:
                 self._client.link.cpu_turns.record_request(self._find_user())
 
@@ -285,5 +284,5 @@ class Execution:
         self._last_op_name = op_name
 
 
-def _is_write(node_request: NodeRequest | TakeTurn | TakeCpuTurn) -> bool:
+def _is_write(node_request: NodeRequest | WaitForMemory | TakeCpuTurn) -> bool:
     return isinstance(node_request, NodeRequest) and node_request.operation.declaration.kind == WRITE

@@ -9,18 +9,18 @@ from typing import Any, Final
 
 from danube_raft.errors import RequestTooLarge
 from danube_raft.etcd.api import messages
-from danube_raft.etcd.api.flow import turns
+from danube_raft.etcd.api.flow import large_read_queue
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
+from danube_raft.etcd.api.flow.large_read_queue import LONG_READ, WaitForMemory
 from danube_raft.etcd.api.flow.large_reads import (
     Reading,
     has_result,
     read_in_one_reply,
     read_in_pages,
     read_short_list,
-    take_turn_for_write,
+    wait_before_write,
 )
-from danube_raft.etcd.api.flow.shared_lists import ListTicket
-from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
+from danube_raft.etcd.api.flow.shared_lists import ListShare
 from danube_raft.etcd.api.procedure import (
     WAIT_UNTIL_CLIENT_DEADLINE,
     NodeRequest,
@@ -74,7 +74,7 @@ def read_range(request: Any) -> Procedure:
 
     if is_one_key(request):
         is_watchable = revision is not None
-        get_op = GetOp(request.key, revision, is_watchable, turns.SMALL_READ_BYTES)
+        get_op = GetOp(request.key, revision, is_watchable, large_read_queue.SMALL_READ_BYTES)
         reply = yield from read_in_one_reply(get_op, consistency)
         if has_result(reply):
             return with_header(_get_response(request, GetOp.read_result(reply[REPLY_RESULT:]).record), reply)
@@ -85,14 +85,14 @@ def read_range(request: Any) -> Procedure:
         if queue_end is not None:
             return queue_end
 
-    range_op = _first_page_op(request, revision, turns.SMALL_READ_BYTES)
+    range_op = _first_page_op(request, revision, large_read_queue.SMALL_READ_BYTES)
     reply = yield NodeRequest(range_op, consistency)
     if has_result(reply):
         return (yield from _encode_list(request, range_op, reply))
 
-    ticket = ListTicket(request.SerializeToString(), range_op, reply)
-    response = yield from read_short_list(ticket, consistency, partial(_encode_list, request, range_op))
-    return response or (yield from read_in_pages(partial(read_range_at, request), consistency, reply, ticket))
+    share = ListShare(request.SerializeToString(), range_op, reply)
+    response = yield from read_short_list(share, consistency, partial(_encode_list, request, range_op))
+    return response or (yield from read_in_pages(partial(read_range_at, request), consistency, reply, share))
 
 
 def _selects_queue_end(request: Any) -> bool:
@@ -109,7 +109,7 @@ def _selects_queue_end(request: Any) -> bool:
 def _read_queue_end(request: Any, consistency: str) -> Reading[Any]:
     """Read through a transaction, which uses the node's lock index. Returns None unless it is a small read."""
     step = range_step(request)
-    read_txn = ReadTxnOp(compare=(), then=(step.to_step(),), else_=(), max_bytes=turns.SMALL_READ_BYTES)
+    read_txn = ReadTxnOp(compare=(), then=(step.to_step(),), else_=(), max_bytes=large_read_queue.SMALL_READ_BYTES)
     reply = yield NodeRequest(read_txn, consistency)
     if not has_result(reply):
         return None
@@ -227,7 +227,7 @@ def _first_page_op(request: Any, revision: int | None, max_bytes: int | None = N
 
 
 def read_range_at(request: Any, revision: int, held_bytes: int = 0) -> Reading[ChunkedMessage]:
-    """Read a range in `LONG_LANE`, as of `revision`. `held_bytes` is what the caller holds for the same response."""
+    """Read a range in pages, as of `revision`. `held_bytes` is what the caller holds for the same response."""
     if request.revision > revision:
         raise server_error(Status.OUT_OF_RANGE, "mvcc: required revision is a future revision")
     range_op = _first_page_op(request, positive_or_none(request.revision) or revision)
@@ -262,7 +262,7 @@ def _collect_pages(request: Any, range_op: RangeOp, reply: WireReply, held_bytes
 
         if not request.count_only:
             collected_bytes = response.record_bytes if sorter is None else sorter.held_bytes
-            yield TakeTurn(LONG_LANE, held_bytes + collected_bytes)
+            yield WaitForMemory(LONG_READ, held_bytes + collected_bytes)
         remaining_limit = None if range_op.limit is None else limit - key_count
         range_op = range_op._replace(token=page.token, limit=remaining_limit, total=False, watchable=False)
         # The token has the revision of the first page, which this node has already applied.
@@ -412,7 +412,7 @@ def delete(request: Any) -> Procedure:
 
 def _delete_range(request: Any) -> Procedure:
     step = delete_range_step(request)
-    yield from take_turn_for_write((step,))
+    yield from wait_before_write((step,))
     try:
         result, reply = yield from _run_as_single_step_txn(step)
     except EtcdError as error:

@@ -8,7 +8,7 @@ response for its client.
         reply = yield NodeRequest(CompactOp(revision=request.revision))
         return with_header(messages.CompactionResponse(), reply)
 
-Before a large read, a procedure yields `TakeTurn` (`flow/turns.py`). Its result then arrives as a `TurnResult`.
+Before a large read, a procedure yields `WaitForMemory` (`flow/large_read_queue.py`). Its result is a `LargeResult`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from time import monotonic
 from typing import Any, NamedTuple, TypeAlias
 
 from danube_raft.etcd.api.flow.cpu_turns import TakeCpuTurn
-from danube_raft.etcd.api.flow.turns import TakeTurn
+from danube_raft.etcd.api.flow.large_read_queue import WaitForMemory
 from danube_raft.etcd.api.records import EtcdError
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.log_rate_limiter import LogRateLimiter
@@ -86,7 +86,7 @@ OBSERVER = b"observer"
 READ_BARRIER = NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE, user=INTERNAL_SUPERUSER)
 """After its response, the node has applied every change that was acknowledged before."""
 
-Procedure: TypeAlias = Generator[NodeRequest | TakeTurn | TakeCpuTurn, WireReply, Any]
+Procedure: TypeAlias = Generator[NodeRequest | WaitForMemory | TakeCpuTurn, WireReply, Any]
 Service: TypeAlias = Callable[[Any], Procedure]
 """Takes a client's request and returns a procedure, whose result is the response. Raises EtcdError."""
 

@@ -122,8 +122,7 @@ class _EtcdProcess:
 
         self._node_link = NodeLink(boot.config, internal_client_address(boot.socket_dir), boot.keys)
         selector.on_backlog = self._node_link.poll_soon
-        memory = ResponseMemory(self._node_link)
-        memory.configure_lanes()
+        self._memory = ResponseMemory(self._node_link)
 
         self._router = EtcdRouter(self._node_link, boot.keys is not None, metrics=MetricsFetcher(supervisor_edge).fetch)
         connections_max = max_etcd_connections(read_descriptor_limit(), boot.config.connections_max)
@@ -137,8 +136,9 @@ class _EtcdProcess:
             describe_rejection,
             queue_by_path=self._router.queue_by_path,
             fits_reserve=lambda used_count, held_count: can_use_reserve(reserve - used_count, held_count),
+            buffers=self._node_link.large_reads.buffers,
         )
-        memory.configure_port(self._grpc_port)
+        self._grpc_port.on_traffic = self._memory.refresh
         self._monitoring_port = create_monitoring_port(describe_rejection)
 
         self._exit_stack = contextlib.ExitStack()
@@ -234,6 +234,7 @@ class _EtcdProcess:
         reply = await replies.get()
         status: NodeStatus = {} if reply[REPLY_STATUS] else parse_status(reply)
         HEADER_IDS.update(status)
+        self._memory.update(status)
         node_ids = {member["node_id"] for member in status.get("etcd_members", ()) if member["client_urls"]}
         self._grpc_port.host_shard.update(self._node_link.node_id, node_ids)
         self._router.redirects.status_changed(status)

@@ -2,8 +2,8 @@
 
 Rules:
 - The next page is read only after the previous page has been sent, so a call holds one page regardless of range size.
-- Each page is read in a turn of its own (`flow/turns.py`). Pages are sized to be small responses, which end their
-  turn at once, because an application may leave a stream unread while it waits for another.
+- Each page waits for memory (`flow/large_read_queue.py`), and is then queued like a small response. Pages are small,
+  because an application may leave a stream unread while it waits for another.
 - Only the last response has the header, `more` and `count`.
 - As in etcd, sort orders other than by ascending key and revision filters are rejected. A sort target without an order
   is served in one response.
@@ -11,15 +11,14 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, Final
 
 from danube_raft.etcd.api import kv, messages
 from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.execution import Execution
-from danube_raft.etcd.api.flow import turns
+from danube_raft.etcd.api.flow import large_read_queue
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
-from danube_raft.etcd.api.flow.turns import LONG_LANE, SHORT_LANE, TakeTurn, Turn, TurnResult, send_response
+from danube_raft.etcd.api.flow.large_read_queue import SHORT_READ, LargeResult, WaitForMemory
 from danube_raft.etcd.api.procedure import NodeRequest, Procedure
 from danube_raft.etcd.api.records import EtcdError, check_key, fill_key_value, key_range
 from danube_raft.etcd.grpc.call import Rpc, Status
@@ -66,9 +65,6 @@ class RangeStream:
         self._page_records = FIRST_PAGE_RECORDS
 
         self._running_page_read: Execution | None = None
-        self._turn: Turn | None = None
-        """The turn of the unsent response, if that is large."""
-        self._record_progress: Callable[[int], None] = ignore
         self._has_unsent_response = False
         """Whether the last response is still waiting to be sent. No procedure runs in the meantime."""
 
@@ -118,7 +114,7 @@ class RangeStream:
                 revision=request.revision,
                 keys_only=request.keys_only,
             )
-            yield TakeTurn(SHORT_LANE)
+            yield WaitForMemory(SHORT_READ)
             page = range_op.read_result((yield NodeRequest(range_op, STALE))[REPLY_RESULT:])
             self._page_token = page.token
             self._sent_record_count += len(page.records)
@@ -133,41 +129,24 @@ class RangeStream:
 
     def _send(self, result: Any) -> None:
         self._running_page_read = None
-        if type(result) is TurnResult:
-            response, turn = result
-        else:
-            response = result
-            turn = None
+        response, read = result if type(result) is LargeResult else (result, None)
         is_last = isinstance(response, ChunkedMessage) or response.range_response.HasField("header")
         if is_last or self._call.exchange.is_finished:
-            send_response(self._call, result, self._client.link.lanes[LONG_LANE])
+            self._client.link.large_reads.send(self._call, result)
             return
 
-        assert turn is not None
+        assert read is not None
         data = response.SerializeToString()
-        # The next page should be a small response, which ends its turn at once.
         record_count = len(response.range_response.kvs)
-        self._page_records = max(1, record_count * turns.SMALL_READ_BYTES * 3 // 4 // len(data))
+        self._page_records = max(1, record_count * large_read_queue.SMALL_READ_BYTES * 3 // 4 // len(data))
 
-        if len(data) > turns.SMALL_READ_BYTES:
-            self._record_progress = turn.lane.start_sending(turn, len(data))
-            self._turn = turn
-        else:
-            turn.release()
         self._has_unsent_response = True
+        read.release()
         self._call.send(data)
-
-    def _release_turn(self) -> None:
-        if (turn := self._turn) is not None:
-            self._turn = None
-            turn.release()
 
     def _on_page_sent(self) -> None:
         if self._has_unsent_response:
             self._has_unsent_response = False
-            if self._turn is not None:
-                self._record_progress(self._turn.held_bytes)
-            self._release_turn()
             self._running_page_read = self._client.run(self._read_page(), self._send, self._fail, self._call.exchange)
 
     def _fail(self, error: EtcdError) -> None:
@@ -176,7 +155,6 @@ class RangeStream:
 
     def _on_close(self) -> None:
         """Handle the closing of the call, which counts against its connection's limit until `finish`."""
-        self._release_turn()
         if self._has_unsent_response:
             self._call.finish()
         elif self._running_page_read is not None:

@@ -25,7 +25,6 @@ from danube_raft.backup.snapshot_poll import SnapshotPoll
 from danube_raft.errors import NoLeader, NoSpace, Timeout
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.client import Client
-from danube_raft.etcd.api.flow.turns import LONG_LANE
 from danube_raft.etcd.api.procedure import (
     INTERNAL_SUPERUSER,
     NODE_REQUEST_TIMEOUT_MS,
@@ -104,7 +103,7 @@ class SnapshotCalls:
 
         self._call_count += 1
         try:
-            async with self._take_export_turn(client):
+            async with self._wait_for_export(client):
                 file = await _await_snapshot_file(client, index)
                 sha256 = await _export_and_send(file, call)
                 return messages.SnapshotResponse(blob=sha256)
@@ -112,7 +111,7 @@ class SnapshotCalls:
             self._call_count -= 1
 
     @asynccontextmanager
-    async def _take_export_turn(self, client: Client) -> AsyncIterator[None]:
+    async def _wait_for_export(self, client: Client) -> AsyncIterator[None]:
         """Hold the export lock, or proceed without it once the spare memory suffices for all further calls."""
         has_lock = False
         has_memory = False
@@ -122,8 +121,8 @@ class SnapshotCalls:
                     has_lock = await self._export_lock.acquire()
             except TimeoutError:
                 export_bytes = EXPORTER_BYTES + (await _read_status(client)).get("state_memory_bytes", 0)
-                spare_bytes = client.link.lanes[LONG_LANE].measure_spare_bytes(0)
-                has_memory = (self._call_count - 1) * export_bytes <= spare_bytes
+                planned_bytes = (self._call_count - 1) * export_bytes + client.link.memory.response_bytes
+                has_memory = client.link.large_reads.has_memory_for(0, planned_bytes)
 
         try:
             yield

@@ -17,16 +17,16 @@ from itertools import takewhile
 from typing import Any, Final
 
 from danube_raft.etcd.api import messages
-from danube_raft.etcd.api.flow import turns
+from danube_raft.etcd.api.flow import large_read_queue
 from danube_raft.etcd.api.flow.chunks import CHUNK_BYTES, ChunkedMessage
+from danube_raft.etcd.api.flow.large_read_queue import LONG_READ, WaitForMemory
 from danube_raft.etcd.api.flow.large_reads import (
     Reading,
     has_result,
     read_in_one_reply,
     read_in_pages,
-    take_turn_for_write,
+    wait_before_write,
 )
-from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
 from danube_raft.etcd.api.kv import delete_range_step, put_step, range_step, read_range_at
 from danube_raft.etcd.api.locks import check_recipe_key_collision
 from danube_raft.etcd.api.procedure import NodeRequest, Procedure
@@ -138,7 +138,9 @@ def _run_transaction(request: Any, max_txn_ops: int) -> Procedure:
         # check a lock.
         is_serializable = bool(operations) and all(operation.request_range.serializable for operation in operations)
         transaction = _mark_watchable(transaction)
-        read_txn = ReadTxnOp(transaction.compare, transaction.then, transaction.else_, turns.SMALL_READ_BYTES)
+        read_txn = ReadTxnOp(
+            transaction.compare, transaction.then, transaction.else_, large_read_queue.SMALL_READ_BYTES
+        )
         consistency = STALE if is_serializable else LINEARIZABLE
         reply = yield from read_in_one_reply(read_txn, consistency)
         if not has_result(reply):
@@ -146,7 +148,7 @@ def _run_transaction(request: Any, max_txn_ops: int) -> Procedure:
     else:
         if any(isinstance(step, RangeStep) and step.revision for step in read_steps):
             transaction = _mark_watchable(transaction)
-        yield from take_turn_for_write(steps)
+        yield from wait_before_write(steps)
         reply = yield NodeRequest(transaction)
 
     txn_response = messages.TxnResponse()
@@ -176,7 +178,7 @@ class _ReadAhead:
             items = self._items[self._position : self._position + self._batch_size]
             steps: tuple[Any, ...] = tuple(takewhile(bool, map(self._to_step, items)))
             while steps and not self._results:
-                read_txn = ReadTxnOp(compare=(), then=steps, else_=(), max_bytes=turns.SHORT_READ_BYTES)
+                read_txn = ReadTxnOp(compare=(), then=steps, else_=(), max_bytes=large_read_queue.SHORT_READ_BYTES)
                 reply = yield NodeRequest(read_txn, STALE)
                 if has_result(reply):
                     self._results += ReadTxnOp.read_result(reply[REPLY_RESULT:]).step_results or ()
@@ -196,7 +198,7 @@ def _read_txn_at(request: Any, revision: int, held_bytes: int = 0) -> Reading[Ch
 
     for operation in operations:
         total_bytes = held_bytes + response.record_bytes
-        yield TakeTurn(LONG_LANE, total_bytes)
+        yield WaitForMemory(LONG_READ, total_bytes)
 
         range_request = operation.request_range
         result = yield from read_ahead.read_next()

@@ -13,7 +13,7 @@ from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.execution import Execution
 from danube_raft.etcd.api.flow.call_queue import RELEASE, CallQueue, ParsedCall
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
-from danube_raft.etcd.api.flow.turns import LONG_LANE, TurnResult, send_response
+from danube_raft.etcd.api.flow.large_read_queue import LargeResult
 from danube_raft.etcd.api.procedure import (
     REQUEST_BYTES_PER_ADDED_MS,
     Service,
@@ -73,8 +73,8 @@ class _UnaryCall:
         execution.step(None)
 
     def _on_result(self, response: Any) -> None:
-        if type(response) in (ChunkedMessage, TurnResult):
-            send_response(self._call, response, self._client.link.lanes[LONG_LANE])
+        if type(response) in (ChunkedMessage, LargeResult):
+            self._client.link.large_reads.send(self._call, response)
         else:
             self._call.finish(response.SerializeToString())
 

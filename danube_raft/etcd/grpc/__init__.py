@@ -10,6 +10,7 @@
     websocket.py    an HTTP/1.1 connection after its upgrade to WebSocket
     held_requests.py    the HTTP/2 requests that wait before they are parsed
     streams.py      HTTP/2 responses and their flow control
+    send_buffers.py the memory for unsent responses, across all connections
     headers.py      HPACK header blocks
     frames.py       the frames and error codes of RFC 9113
     exchange.py     a request and its response, independent of the HTTP version

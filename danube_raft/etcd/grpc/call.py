@@ -216,7 +216,7 @@ class GrpcCall:
         if not self._is_open:
             self.open()
         data = b"".join([_MESSAGE_PREFIX_STRUCT.pack(0, len(message)) + message for message in messages])
-        # Above `MAX_UNSENT_BYTES`, a write of more than one frame would reset the stream.
+        # Over the connection's limit, a write of more than one frame would reset the stream.
         for offset in range(0, len(data), MAX_FRAME_BYTES):
             self.exchange.write(data[offset : offset + MAX_FRAME_BYTES])
 

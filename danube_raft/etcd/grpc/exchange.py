@@ -54,8 +54,8 @@ class Exchange(ABC):
         "deadline",
         "deadline_timer",
         "headers",
+        "held_bytes",
         "is_finished",
-        "is_watch",
         "is_working",
         "max_message_bytes",
         "message_bytes",
@@ -76,8 +76,8 @@ class Exchange(ABC):
         """Whether the response is complete or aborted, so that nothing more can be sent."""
         self.is_working = False
         """Whether work that the client cannot cancel is in progress. Request data is ignored in the meantime."""
-        self.is_watch = False
-        """Whether the response consists of watch events, which may use `WATCH_RESERVE_BYTES`."""
+        self.held_bytes = 0
+        """What a response in parts has yet to write."""
         self.max_message_bytes = MAX_MESSAGE_BYTES
         """The limit on a request message in the form that the client sends, and also after decompression."""
         self.message_bytes = 0
@@ -126,23 +126,8 @@ class Exchange(ABC):
 
     @property
     @abstractmethod
-    def is_blocked(self) -> bool:
-        """Whether the response waits for the client to read."""
-
-    @property
-    @abstractmethod
     def connection_unsent_bytes(self) -> int:
-        """The data of all responses on this connection that counts against `MAX_UNSENT_BYTES`."""
-
-    @property
-    def has_stalled(self) -> bool:
-        """Whether the client has read none of this response for `MAX_UNREAD_CHECKS`. HTTP/1.1 has a timeout instead."""
-        return False
-
-    @property
-    def is_connection_slow(self) -> bool:
-        """Whether the port's last check found this HTTP/2 connection slow (`BufferUsage.is_slow`)."""
-        return False
+        """The data that all responses on this connection have queued."""
 
     def finish_with_parts(
         self, parts: Iterable[bytes], on_progress: Callable[[int], None], trailers: HeaderFields | None = None

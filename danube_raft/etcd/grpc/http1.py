@@ -11,6 +11,7 @@ import h11
 from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.exchange import Caller, Exchange, HeaderFields, RequestHandler
 from danube_raft.etcd.grpc.headers import TIMEOUT_HEADER, Headers, parse_timeout
+from danube_raft.etcd.grpc.send_buffers import SendBuffers
 
 REASON_PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
 
@@ -50,7 +51,7 @@ class Http1Exchange(Exchange):
 
     def _write_encoded(self, data: bytes) -> None:
         connection = self.connection
-        if connection.unsent_bytes > limits.MAX_UNSENT_BYTES:
+        if connection.buffers.is_over_limit(connection.unsent_bytes):
             self.abort()
             return
         connection.write(data)
@@ -65,10 +66,6 @@ class Http1Exchange(Exchange):
             self.connection.send(h11.EndOfMessage())
             self.notify_closed()
             self.connection.start_next_request()
-
-    @property
-    def is_blocked(self) -> bool:
-        return self.connection.is_paused
 
     @property
     def connection_unsent_bytes(self) -> int:
@@ -92,6 +89,8 @@ class Http1:
     def __init__(
         self, write: Callable[[bytes], None], serve: RequestHandler, caller: Caller, close: Callable[[], None]
     ) -> None:
+        self.buffers = SendBuffers()
+        """The port replaces it with the account of all its connections."""
         self.is_paused = False
         self.unsent_bytes = 0
         """Bytes written since the transport paused. The port subtracts what the client has read meanwhile."""
@@ -118,6 +117,11 @@ class Http1:
     def is_idle(self) -> bool:
         """Whether no request is in flight."""
         return self._exchange is None
+
+    @property
+    def held_bytes(self) -> int:
+        """What a response in parts that waits for the client has yet to write."""
+        return self._exchange.held_bytes if self._exchange is not None and self.is_paused else 0
 
     def receive(self, data: bytes) -> None:
         """Process bytes received from the client."""

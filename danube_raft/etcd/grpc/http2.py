@@ -100,17 +100,7 @@ class Http2(Streams):
         self._remaining_rst_stream_budget = min(
             self._remaining_rst_stream_budget + limits.MAX_STREAM_RESETS_PER_S, limits.MAX_STREAM_RESET_BURST
         )
-        self.is_client_stalled = self.unsent_bytes > 0 and not self.has_sent_queued_data
-        self.has_sent_queued_data = False
-        for stream in self._blocked_streams.values():
-            stream.count_unread_check()
-        return self._remaining_rst_stream_budget == limits.MAX_STREAM_RESET_BURST and not self.is_client_stalled
-
-    def _is_send_queue_full(self) -> bool:
-        """Whether too much response data is queued for the client."""
-        if self.is_client_stalled:
-            return self.unsent_bytes > limits.MAX_STALLED_UNSENT_BYTES
-        return self.unsent_bytes > limits.MAX_UNSENT_BYTES
+        return self._remaining_rst_stream_budget == limits.MAX_STREAM_RESET_BURST
 
     # ---------------------------------------------------------------- sending
 
@@ -188,7 +178,7 @@ class Http2(Streams):
 
     def _count_free_streams(self) -> int:
         """How many more requests the client may start."""
-        if self._is_draining or (self.unsent_bytes and self._is_send_queue_full()):
+        if self._is_draining or (self.unsent_bytes and self.is_over_limit()):
             return 0
         call_count = len(self.streams) + len(self._held.by_stream_id) + self.cancelled_but_running_count
         return limits.MAX_CONCURRENT_CALLS - call_count
@@ -224,7 +214,7 @@ class Http2(Streams):
         stream = self.streams.get(stream_id) or self._find_stream(stream_id)
         if stream is None or stream.is_request_complete:
             raise StreamFault(ErrorCode.STREAM_CLOSED)
-        if self.unsent_bytes and stream_id in self._blocked_streams and self._is_send_queue_full():
+        if self.unsent_bytes and stream_id in self._blocked_streams and self.is_over_limit():
             stream.abort()
             return
 

@@ -18,23 +18,6 @@ MIN_PARTIAL_MESSAGES = 8
 """A connection may buffer this many bytes of incomplete messages, or this many messages if that is more."""
 RECEIVE_WINDOW_BYTES = 16 << 20
 """The receive window of the connection and of each stream."""
-MAX_UNSENT_BYTES = 272 << 20
-"""Maximum queued response data per connection. Above it, new requests are rejected, and a stream is reset if a write
-would leave more than one frame queued. A single response may exceed the limit."""
-MAX_STALLED_UNSENT_BYTES = 32 << 20
-"""The equivalent limit for a client that has read nothing for a second. Above it, a stream is reset if the client sends
-more data while its response is blocked."""
-MAX_PORT_BUFFER_BYTES = 288 << 20
-"""Limit on responses and partial messages across all connections.
-
-Once a second, the port closes connections until the total fits. Watch events may exceed it by `WATCH_RESERVE_BYTES`.
-"""
-WATCH_RESERVE_BYTES = 324 << 20
-"""Further space for the events of HTTP/2 watch calls that have not stalled. One write can add hundreds of megabytes of
-them, and a compaction could overtake the watches if they paused for such a peak."""
-MAX_UNREAD_CHECKS = 5
-"""A watch call has stalled if its client has read none of it during this many checks, one per second. A client that is
-short of CPU can read nothing for a second or two."""
 MAX_CONTROL_FRAMES_PER_S = 2_000
 """Frames per second that carry no request: settings, priorities, empty data and pings.
 
@@ -56,4 +39,6 @@ gRPC clients give up after 20 s. A shorter timeout would make slow clients repea
 UNREACHABLE_TIMEOUT_S = 60.0
 """A connection is closed if the client's host is unreachable for this long."""
 SLOW_READER_TIMEOUT_S = 60.0
-"""A connection is closed if its client reads none of a pending response for this long."""
+"""A connection is closed if its client reads nothing for this long. If it only leaves one call unread, that call is
+reset, provided that it holds a large response or its connection has no credit (`send_buffers.py`).
+"""

@@ -17,18 +17,19 @@ import ssl
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from operator import countOf
+from operator import attrgetter, countOf
 from time import monotonic
 from typing import NamedTuple
 
 from danube_raft.etcd.grpc import limits
-from danube_raft.etcd.grpc.exchange import Caller, RequestHandler
+from danube_raft.etcd.grpc.exchange import Caller, RequestHandler, ignore
 from danube_raft.etcd.grpc.frames import ACK, PREFACE, ConnectionFault, FrameType, pack_frame
 from danube_raft.etcd.grpc.handshake_queue import HostShard
 from danube_raft.etcd.grpc.held_requests import NO_QUEUES, QueueByPath
 from danube_raft.etcd.grpc.http1 import Http1
 from danube_raft.etcd.grpc.http2 import Http2
 from danube_raft.etcd.grpc.listener import Listener, peer_host
+from danube_raft.etcd.grpc.send_buffers import CREDIT_FRACTION, LARGE_FRACTION, SendBuffers
 
 LIMIT_CHECK_INTERVAL_S = 1.0
 """Interval between checks of the connection limits."""
@@ -53,16 +54,15 @@ log = logging.getLogger("danube_raft.etcd")
 
 
 class BufferUsage(NamedTuple):
-    """The memory that a connection holds. The port closes the connections that sort last."""
+    """The memory that a connection holds."""
 
     is_slow: bool
     """Whether it has held the memory since the previous check, and has transferred little of it."""
-    is_stalled: bool
-    """Whether the client has read nothing since the previous check."""
-    size_bytes: int
-    """Bytes buffered for responses and incomplete messages."""
-    reservable_bytes: int
-    """The part of them that may use `WATCH_RESERVE_BYTES`."""
+    request_bytes: int
+    """Incomplete messages."""
+    response_bytes: int
+    large_bytes: int
+    """The part of the responses that large reads hold."""
 
 
 class Owner(NamedTuple):
@@ -89,6 +89,8 @@ class HttpConnection(asyncio.Protocol):
         """The traffic since the last check of the limits."""
         self._last_buffered_bytes = 0
         """The size of the buffers at the last check of the limits."""
+        self._charged_bytes = 0
+        """The part of the transport's buffer that `GrpcPort.buffers` knows."""
 
         self._is_admitted = False
         self._partial_preface = b""
@@ -126,6 +128,7 @@ class HttpConnection(asyncio.Protocol):
         if self._protocol is not None:
             self._protocol.connection_lost()
             self._protocol = None
+        self._charge(0)
 
     def data_received(self, data: bytes) -> None:
         if self._last_buffered_bytes:
@@ -139,6 +142,7 @@ class HttpConnection(asyncio.Protocol):
                 self._partial_preface = data
                 return
             self._protocol = self._detect_protocol(data)
+            self._protocol.buffers = self._port.buffers
             self._partial_preface = b""
 
         if isinstance(self._protocol, Http2):
@@ -203,6 +207,7 @@ class HttpConnection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._is_writing_paused = False
+        self._charge(0)
         if self._protocol is not None:
             self._protocol.is_paused = False
             self._protocol.resume()
@@ -236,13 +241,21 @@ class HttpConnection(asyncio.Protocol):
             self._mark_active()
             self._transport.write(b"".join(output))
             if self._is_writing_paused:
-                self._discount_sent_bytes()
+                self._measure_transport_buffer()
 
-    def _discount_sent_bytes(self) -> None:
-        """HTTP/1.1 queues its output in the transport, which reports nothing until it has drained."""
+    def _measure_transport_buffer(self) -> None:
+        """HTTP/1.1 queues all its output in the transport, which reports nothing until it has drained."""
+        buffered_bytes = self._transport.get_write_buffer_size() + self._output_bytes
         if isinstance(self._protocol, Http1):
-            buffered_bytes = self._transport.get_write_buffer_size() + self._output_bytes
             self._protocol.unsent_bytes = min(self._protocol.unsent_bytes, buffered_bytes)
+        # Sent bytes count as traffic when they enter the transport, so a long queue in it would look stalled.
+        self._transferred_bytes += max(0, self._charged_bytes - buffered_bytes)
+        self._charge(buffered_bytes)
+
+    def _charge(self, buffered_bytes: int) -> None:
+        change_bytes = buffered_bytes - self._charged_bytes
+        self._charged_bytes = buffered_bytes
+        self._port.buffers.add(change_bytes)
 
     def close(self) -> None:
         """Flush the output and close the connection."""
@@ -253,23 +266,19 @@ class HttpConnection(asyncio.Protocol):
 
     def check_buffers(self) -> BufferUsage:
         """Return the memory that this connection holds. Called once per check of the limits."""
-        self._discount_sent_bytes()
-        buffered_bytes = self._transport.get_write_buffer_size()
-        is_stalled = self._is_writing_paused
-        reservable_bytes = 0
-        if isinstance(self._protocol, Http2):
-            buffered_bytes += self._protocol.unsent_bytes
-            reservable_bytes = self._protocol.reservable_bytes
-            is_stalled = not self._protocol.has_sent_queued_data
-        if self._protocol is not None:
-            buffered_bytes += self._protocol.partial_message_bytes
+        self._measure_transport_buffer()
+        protocol = self._protocol
+        request_bytes = 0 if protocol is None else protocol.partial_message_bytes
+        large_bytes = 0 if protocol is None else protocol.held_bytes
+        response_bytes = self._charged_bytes + large_bytes
+        if isinstance(protocol, Http2):
+            response_bytes += protocol.unsent_bytes
 
+        buffered_bytes = request_bytes + response_bytes
         is_slow = self._transferred_bytes * SLOW_BUFFER_CHECKS < min(buffered_bytes, self._last_buffered_bytes)
-        if isinstance(self._protocol, Http2):
-            self._protocol.is_slow = is_slow
         self._transferred_bytes = 0
         self._last_buffered_bytes = buffered_bytes
-        return BufferUsage(is_slow, is_stalled, buffered_bytes, reservable_bytes)
+        return BufferUsage(is_slow, request_bytes, response_bytes, large_bytes)
 
     def abort(self) -> None:
         """Close the connection and discard buffered output."""
@@ -277,6 +286,8 @@ class HttpConnection(asyncio.Protocol):
 
     def check_timeouts(self, now: float) -> bool:
         """Close the connection if its client is too slow. Follows `check_buffers`. Returns whether it stays active."""
+        if isinstance(self._protocol, Http2):
+            self._protocol.check_unread_streams()
         has_recovered = not isinstance(self._protocol, Http2) or self._protocol.refresh_rate_limits()
         has_received_opening = self._protocol is not None and self._protocol.has_received_opening
         has_preface_timed_out = not has_received_opening and now - self.opened_at > limits.PREFACE_TIMEOUT_S
@@ -310,6 +321,23 @@ def _configure_socket(connection: socket.socket) -> None:
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_s * 1_000)
 
 
+def _close_largest(
+    usages: dict[HttpConnection, BufferUsage], get_bytes: Callable[[BufferUsage], int], excess_bytes: int, content: str
+) -> None:
+    """Close connections until `excess_bytes` are freed: the slow ones first, and of those the largest."""
+    if excess_bytes <= 0:
+        return
+    closed_count = 0
+    freed_bytes = 0
+    for connection, usage in sorted(usages.items(), key=lambda item: (not item[1].is_slow, -get_bytes(item[1]))):
+        if freed_bytes < excess_bytes and get_bytes(usage):
+            connection.abort()
+            freed_bytes += get_bytes(usage)
+            closed_count += 1
+    if closed_count:
+        log.warning("closed %d connections on the etcd port: %s held %d MiB", closed_count, content, freed_bytes >> 20)
+
+
 class GrpcPort:
     """Serves the connections of any number of listeners, which share its limits."""
 
@@ -323,6 +351,7 @@ class GrpcPort:
         evicts_idle: bool = False,
         queue_by_path: QueueByPath = NO_QUEUES,
         fits_reserve: Callable[[int, int], bool] = lambda _used, _held: False,
+        buffers: SendBuffers | None = None,
     ) -> None:
         """`certificate_user` extracts the user name from a client certificate.
 
@@ -342,10 +371,9 @@ class GrpcPort:
         self.active_connections: set[HttpConnection] = set()
         self.connections_max = connections_max
         self.host_shard = HostShard()
-        self.max_slow_buffer_bytes = limits.MAX_PORT_BUFFER_BYTES + limits.WATCH_RESERVE_BYTES
-        """The limit on the buffers of all slow connections."""
-        self.measure_watch_reserve: Callable[[int], int] = lambda _held_bytes: limits.WATCH_RESERVE_BYTES
-        """Returns how much of the watch reserve the node can spare, if the buffers hold this much now."""
+        self.buffers = buffers or SendBuffers()
+        self.on_traffic: Callable[[], None] = ignore
+        """Called at each check of the limits that finds an active connection."""
 
         self._rejected_connection_count = 0
         self._unflushed_connections: list[HttpConnection] = []
@@ -470,33 +498,35 @@ class GrpcPort:
 
         # Closing a connection's streams can mark it as active once more.
         self.active_connections &= self.connections
+        if self.active_connections:
+            self.on_traffic()
         self._shed_connections()
         now = loop.time()
-        self.active_connections = {each for each in self.active_connections if each.check_timeouts(now)}
+        self.active_connections = {each for each in tuple(self.active_connections) if each.check_timeouts(now)}
         self._limit_check_timer = loop.call_later(LIMIT_CHECK_INTERVAL_S, self._enforce_connection_limits)
 
     def _shed_connections(self) -> None:
-        """Close connections until the buffers fit both limits: slow clients first, then stalled ones, then by size."""
-        buffer_usages = {connection: connection.check_buffers() for connection in self.active_connections}
-        total_bytes = sum(usage.size_bytes for usage in buffer_usages.values())
-        slow_bytes = sum(usage.size_bytes for usage in buffer_usages.values() if usage.is_slow)
-        max_bytes = limits.MAX_PORT_BUFFER_BYTES
-        if reservable_bytes := sum(usage.reservable_bytes for usage in buffer_usages.values()):
-            max_bytes += min(reservable_bytes, self.measure_watch_reserve(total_bytes))
-        excess_bytes = max(total_bytes - max_bytes, slow_bytes - self.max_slow_buffer_bytes)
-        if excess_bytes <= 0:
-            return
+        """Close slow connections, the largest first, for each share of the memory that they have used up."""
+        buffers = self.buffers
+        share_bytes = buffers.memory.response_bytes
+        # The share may have changed.
+        buffers.add(0)
+        usages = {connection: connection.check_buffers() for connection in tuple(self.active_connections)}
 
-        closed_count = 0
-        for connection in sorted(buffer_usages, key=buffer_usages.__getitem__, reverse=True):
-            buffered_bytes = buffer_usages[connection].size_bytes
-            if excess_bytes > 0 and buffered_bytes:
-                connection.abort()
-                excess_bytes -= buffered_bytes
-                closed_count += 1
-        log.warning(
-            "closed %d connections on the etcd port: client buffers held %d MiB", closed_count, total_bytes >> 20
-        )
+        # Uploads cannot be paused, so even those that are not slow may have to go.
+        excess_bytes = sum(usage.request_bytes for usage in usages.values()) - buffers.memory.request_bytes
+        _close_largest(usages, attrgetter("request_bytes"), excess_bytes, "incomplete requests")
+
+        slow_usages = {connection: usage for connection, usage in usages.items() if usage.is_slow}
+        if buffers.is_full:
+            excess_bytes = buffers.total_bytes - int(CREDIT_FRACTION * share_bytes)
+            _close_largest(slow_usages, attrgetter("response_bytes"), excess_bytes, "unread responses")
+        elif buffers.read_wait_checks:
+            # With only a little room, the next read would soon wait again.
+            excess_bytes = buffers.large_bytes - int(CREDIT_FRACTION * LARGE_FRACTION * share_bytes)
+            _close_largest(slow_usages, attrgetter("large_bytes"), excess_bytes, "unread responses")
+        if buffers.read_wait_checks is not None:
+            buffers.read_wait_checks += 1
 
     async def drain(self, wait_s: float) -> None:
         """Stop listening, and close each connection once its requests are complete, or after `wait_s` seconds."""

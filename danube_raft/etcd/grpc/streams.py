@@ -26,6 +26,7 @@ from danube_raft.etcd.grpc.frames import (
     pack_frame,
 )
 from danube_raft.etcd.grpc.headers import ZERO_TABLE_SIZE_UPDATE, Headers, encode_header
+from danube_raft.etcd.grpc.send_buffers import SendBuffers
 
 INITIAL_WINDOW_BYTES = 65_535
 """The initial flow-control window of both sides."""
@@ -104,31 +105,18 @@ class Stream(Exchange):
             self.connection.write(pack_frame(FrameType.HEADERS, END_HEADERS, self.stream_id, block))
 
     @property
-    def is_blocked(self) -> bool:
-        return self._queued_bytes > 0
-
-    @property
     def connection_unsent_bytes(self) -> int:
         return self.connection.unsent_bytes
 
-    @property
-    def has_stalled(self) -> bool:
-        return self._unread_checks > limits.MAX_UNREAD_CHECKS
-
-    @property
-    def is_connection_slow(self) -> bool:
-        return self.connection.is_slow
-
-    @property
-    def reservable_bytes(self) -> int:
-        """The queued data that may use `WATCH_RESERVE_BYTES`."""
-        return self._queued_bytes if self.is_watch and not self.has_stalled else 0
-
-    def count_unread_check(self) -> None:
-        """Called once a second while the stream is blocked."""
+    def check_unread(self) -> None:
+        """Apply `SLOW_READER_TIMEOUT_S`. Called once a second while the stream is blocked."""
+        connection = self.connection
         # With an open window, a stream may only be waiting behind another that the client reads.
-        is_unread = self.window <= 0 or self.connection.is_client_stalled
+        is_unread = self.window <= 0 or not connection.has_sent_queued_data
         self._unread_checks = self._unread_checks + 1 if is_unread else 0
+        has_timed_out = self._unread_checks > limits.SLOW_READER_TIMEOUT_S
+        if has_timed_out and (self.held_bytes or not connection.buffers.has_credit(connection.unsent_bytes)):
+            self.abort()
 
     def abort(self) -> None:
         if not self.is_closed:
@@ -146,7 +134,7 @@ class Stream(Exchange):
         size = len(data)
         if not size or self.is_finished:
             return
-        if connection.unsent_bytes > limits.MAX_UNSENT_BYTES and self._queued_bytes + size > limits.MAX_FRAME_BYTES:
+        if self._queued_bytes + size > limits.MAX_FRAME_BYTES and connection.is_over_limit():
             self.abort()
             return
 
@@ -243,6 +231,8 @@ class Stream(Exchange):
             connection.has_sent_queued_data = True
             connection.write(FRAME_HEADER.pack(size << 8 | _DATA_FRAME_TYPE, 0, self.stream_id) + data)
 
+        if connection.charged_bytes:
+            connection.update_charge()
         if self._final_frame is not None:
             connection.write(self._final_frame)
             connection.remove(self)
@@ -257,12 +247,17 @@ class Stream(Exchange):
         self.connection.unsent_bytes -= self._queued_bytes
         self._queue = None
         self._queued_bytes = 0
+        self.connection.update_charge()
 
 
 class Streams:
     """The streams of one connection, and their shared state."""
 
     def __init__(self, write: Callable[[bytes], None], caller: Caller) -> None:
+        self.buffers = SendBuffers()
+        """The port replaces it with the account of all its connections."""
+        self.charged_bytes = 0
+        """The part of `unsent_bytes` that `buffers` knows: all but what is about to be sent at once."""
         self.write = write
         """Sends bytes. They may be buffered, but are never dropped while the connection is open."""
         self.caller = caller
@@ -281,10 +276,6 @@ class Streams:
         """Whether response data has been sent since the last ping."""
         self.has_sent_queued_data = False
         """Whether queued data has been sent since the last check."""
-        self.is_client_stalled = False
-        """Whether responses were queued at the last check, and the client had read nothing since the check before."""
-        self.is_slow = False
-        """`BufferUsage.is_slow` at the last check."""
         self.on_blocked: Callable[[], None] = ignore
         """Called when response data stays queued, which can happen without any traffic."""
 
@@ -293,9 +284,25 @@ class Streams:
         self.cancelled_but_running_count = 0
 
     @property
-    def reservable_bytes(self) -> int:
-        """The part of `unsent_bytes` that may use `WATCH_RESERVE_BYTES`."""
-        return sum(stream.reservable_bytes for stream in self._blocked_streams.values())
+    def held_bytes(self) -> int:
+        """What the responses in parts that wait for the client have yet to write."""
+        return sum(stream.held_bytes for stream in self._blocked_streams.values())
+
+    def is_over_limit(self) -> bool:
+        """Whether too much response data is queued for the client."""
+        return self.buffers.is_over_limit(self.unsent_bytes)
+
+    def update_charge(self) -> None:
+        """Report the queued data to `buffers`."""
+        change_bytes = self.unsent_bytes - self.charged_bytes
+        self.charged_bytes = self.unsent_bytes
+        self.buffers.add(change_bytes)
+
+    def check_unread_streams(self) -> None:
+        """Called once a second."""
+        for stream in list(self._blocked_streams.values()):
+            stream.check_unread()
+        self.has_sent_queued_data = False
 
     def try_add_to_window(self, increment: int) -> bool:
         """Add to the send window, unless it would overflow or a stream is waiting for it."""
@@ -308,6 +315,7 @@ class Streams:
         """Record that a stream is blocked by flow control or by the transport."""
         self._blocked_streams[stream.stream_id] = stream
         self.on_blocked()
+        self.update_charge()
 
     def remove(self, stream: Stream) -> None:
         """Close a stream whose response has been sent."""

@@ -6,8 +6,8 @@ from danube_raft.config import Config
 from danube_raft.etcd.api import front, messages
 from danube_raft.etcd.api.flow.call_queue import create_call_queues
 from danube_raft.etcd.api.flow.cpu_turns import CpuTurns
+from danube_raft.etcd.api.flow.large_read_queue import LargeReads
 from danube_raft.etcd.api.flow.rejections import Rejections
-from danube_raft.etcd.api.flow.turns import create_lanes
 from danube_raft.flow.memory import MemoryAccount
 from tests.support.etcd.http2_client import REQUEST, Client
 
@@ -30,7 +30,7 @@ class FakeLink:
         self.memory = MemoryAccount()
         self.rejections = Rejections()
         self.call_queues = create_open_queues(self.rejections)
-        self.lanes = create_lanes()
+        self.large_reads = LargeReads(self.memory)
         self.cpu_turns = CpuTurns(())
         self.one_way_requests = []
         self.watch_callbacks = []

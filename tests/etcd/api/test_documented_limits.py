@@ -13,7 +13,7 @@ from danube_raft.config.checks import MAX_SEEDS
 from danube_raft.errors import InvalidArgument
 from danube_raft.etcd.api import gateway, lease, monitoring, procedure, scrapes, snapshot
 from danube_raft.etcd.api.auth import calls, logins
-from danube_raft.etcd.api.flow import large_reads, node_link, reply_queue, turns
+from danube_raft.etcd.api.flow import large_read_queue, large_reads, node_link, reply_queue
 from danube_raft.etcd.api.watches import progress, shares, stream
 from danube_raft.etcd.grpc import limits as grpc_limits
 from danube_raft.kv import limits as kv_limits
@@ -100,14 +100,14 @@ VALUES = {
     # The etcd port
     "Write or linearizable read": [procedure.NODE_REQUEST_TIMEOUT_MS / 1_000],
     "Lease TTL": [lease.TTL_MIN_S, limits.MAX_ETCD_TTL_S],
-    "Response": [turns.MAX_RESPONSE_BYTES + 1],
+    "Response": [large_read_queue.MAX_RESPONSE_BYTES + 1],
     "JSON body": [gateway.JSON_BYTES_PER_PROTOBUF_BYTE],
     "Keys in LeaseTimeToLive": [limits.MAX_READ_BYTES],
     "Pending writes, and pending reads, per user": [NODE_QUEUE.max_commands_per_owner, NODE_QUEUE.max_bytes_per_owner],
     "Calls that wait to be started": [],
     "Pending requests of all users": [node_link.MAX_PENDING_REQUESTS, node_link.MAX_QUEUE_BYTES],
     "Lock waiters and observers notified at once": [NODE_QUEUE.max_commands_per_owner],
-    "Waiting [large reads]": [turns.MAX_WAITING_BYTES, turns.WAITING_OVERHEAD_BYTES],
+    "Waiting [large reads]": [large_read_queue.MAX_WAITING_BYTES, large_read_queue.WAITING_OVERHEAD_BYTES],
     "Results that wait to be translated": [reply_queue.MAX_QUEUED_BYTES],
     "Restarts of a large read": [large_reads.MAX_RESTARTS],
     "Watches": [shares.MAX_WATCHES_PER_ETCD_PORT],
@@ -136,7 +136,7 @@ VALUES = {
     ],
     "Control frames of a connection": [grpc_limits.MAX_CONTROL_FRAMES_PER_S],
     "TLS handshake, and then the first request": [grpc_limits.PREFACE_TIMEOUT_S],
-    "Client that does not read": [grpc_limits.SLOW_READER_TIMEOUT_S, turns.STALL_TIMEOUT_S],
+    "Client that does not read": [grpc_limits.SLOW_READER_TIMEOUT_S, large_read_queue.STALL_TIMEOUT_S],
     "gRPC client that does not read a watch call": [grpc_limits.MAX_UNREAD_CHECKS],
     "Unreachable client": [grpc_limits.UNREACHABLE_TIMEOUT_S],
     # Clients and tools

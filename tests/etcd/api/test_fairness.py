@@ -14,7 +14,7 @@ import zmq
 from danube_raft.config import Config
 from danube_raft.etcd.api import kv, lease, messages
 from danube_raft.etcd.api.client import Client
-from danube_raft.etcd.api.flow import backlog, node_link, node_socket, reply_queue, turns
+from danube_raft.etcd.api.flow import backlog, large_read_queue, node_link, node_socket, reply_queue
 from danube_raft.node.handler import CLIENTS, INTERNAL_IDENTITY_PREFIX, KV, Credentials, FromClient, pack_caller
 from danube_raft.node.transport.client_port import split_by_caller
 from danube_raft.wire import codec, local
@@ -119,8 +119,8 @@ class Connection:
     def _receive(self, kind, sent_at, result):
         self._ports.now_s += LIST_S if kind == "list" else LIST_S / KEY_COUNT
         self.latencies_s.append(self._ports.now_s - sent_at)
-        if isinstance(result, turns.TurnResult):
-            result.turn.release()
+        if isinstance(result, large_read_queue.LargeResult):
+            result.read.release()
         self._send()
 
     def assert_served_within(self, list_count):
@@ -207,7 +207,7 @@ async def test_cheap_reads_get_the_same_time_as_expensive_ones(monkeypatch):
 
 
 async def test_large_read_overtakes_the_turns_of_a_heavy_client(monkeypatch):
-    monkeypatch.setattr(turns, "SMALL_READ_BYTES", 1_000)
+    monkeypatch.setattr(large_read_queue, "SMALL_READ_BYTES", 1_000)
     with closing(Ports(monkeypatch)) as ports:
         Connection(ports, "list", 100)
         await ports.run(20)

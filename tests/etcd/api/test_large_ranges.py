@@ -10,7 +10,6 @@ from google.protobuf import json_format
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.flow.chunks import CHUNK_BYTES, ChunkedMessage
 from danube_raft.etcd.api.gateway import JsonCall
-from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.call import GrpcCall
 from danube_raft.etcd.grpc.exchange import MAX_PART_BYTES, UNKNOWN_CALLER, ignore
 from danube_raft.etcd.grpc.http1 import Http1
@@ -64,9 +63,9 @@ class PausingConnection:
 
 @pytest.mark.parametrize("create_message", [chunked_range, chunked_txn])
 @pytest.mark.parametrize("record_count", [3, 41])
-async def test_grpc_parts_form_one_message_even_above_the_unsent_limit(create_message, record_count, monkeypatch):
-    monkeypatch.setattr(limits, "MAX_UNSENT_BYTES", 100_000)
+async def test_grpc_parts_form_one_message_even_above_the_unsent_limit(create_message, record_count):
     message, client, progress = create_message(record_count).SerializeToString(), Client(), []
+    client.server.buffers.memory.response_bytes = 100_000
     stream_id = client.request()
     GrpcCall(client.exchanges[0], bytes).finish_with_parts(create_message(record_count), progress.append)
     assert client.server.unsent_bytes <= MAX_PART_BYTES

@@ -17,8 +17,8 @@ from danube_raft.errors import NoLeader, Overloaded
 from danube_raft.etcd.api import execution, messages, procedure, redirects, txn, unary
 from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.flow import backlog, call_queue, call_window, cpu_turns, node_link, reply_queue
-from danube_raft.etcd.api.flow.shared_lists import ListTicket
-from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
+from danube_raft.etcd.api.flow.large_read_queue import LONG_READ, WaitForMemory
+from danube_raft.etcd.api.flow.shared_lists import ListShare
 from danube_raft.etcd.api.procedure import NodeRequest
 from danube_raft.etcd.grpc.exchange import Caller
 from danube_raft.kv.fair_share import limit_with_reserve
@@ -43,7 +43,7 @@ UNLOCK = [PUT]
 RANGE = NodeRequest(EMPTY_RANGE_READ, STALE)
 LARGE_GET = NodeRequest(GetOp(b"a"), STALE)
 """The node responds at once, and the port needs the time for the translation."""
-STEPS_BY_QUEUE = {"writes": [PUT], "lane": [TakeTurn(LONG_LANE), RANGE], "replies": [LARGE_GET]}
+STEPS_BY_QUEUE = {"writes": [PUT], "lane": [WaitForMemory(LONG_READ), RANGE], "replies": [LARGE_GET]}
 CPU_TURN = cpu_turns.TakeCpuTurn(lambda: 1 / CAPACITY_PER_S)
 LONG_COMPUTATION_S = 0.5
 LONG_CPU_TURN = cpu_turns.TakeCpuTurn(lambda: LONG_COMPUTATION_S)
@@ -275,7 +275,7 @@ async def test_only_releases_pass_the_waiting_writes(path, fields, is_release):
 
 
 def list_pages(page_count):
-    return [TakeTurn(LONG_LANE), RANGE] * page_count
+    return [WaitForMemory(LONG_READ), RANGE] * page_count
 
 
 @pytest.mark.parametrize("sends_deadline", [True, False])
@@ -309,8 +309,8 @@ def test_overload_does_not_end_the_sharing_of_lists(port):
         return VERSION, 0, 0, 1, 1, 1, port.loop.time()
 
     def list_steps():
-        ticket = ListTicket(b"list", EMPTY_RANGE_READ, current_reply())
-        yield TakeTurn(LONG_LANE, ticket=ticket)
+        ticket = ListShare(b"list", EMPTY_RANGE_READ, current_reply())
+        yield WaitForMemory(LONG_READ, ticket=ticket)
         if ticket.find_outcome() is None:
             reply = current_reply()
             yield from [RANGE] * 9

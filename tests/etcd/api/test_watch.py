@@ -239,11 +239,12 @@ async def test_watches_share_only_equal_events_of_an_incomplete_revision():
     [(1 << 20, 1 << 20, [(4, 0)]), (1_000, 1 << 20, [(0, 7)]), (1 << 20, 1_000, [(0, 7)])],
 )
 async def test_large_revision_is_sent_whole_or_reported_as_compacted(monkeypatch, spare_bytes, buffer_bytes, expected):
-    monkeypatch.setattr("danube_raft.etcd.grpc.limits.MAX_PORT_BUFFER_BYTES", buffer_bytes)
     limit = MemoryLimit(1 << 40, "cgroup", 2 * MAX_RESERVE_BYTES + spare_bytes)
     monkeypatch.setattr(response_memory, "read_memory_limit", lambda: limit)
     monkeypatch.setattr(large_revision, "MAX_UNCHECKED_BYTES", 0)
     call = call_with_watches()
+    call.link.memory.response_bytes = buffer_bytes
+    response_memory.ResponseMemory(call.link)
     call.link.watch_callbacks[0](events_frame(5, 6, 6, 6, has_more=True, value=bytes(1_000)))
     call.link.watch_callbacks[0](events_frame(6))
     assert [(len(each.events), each.compact_revision) for each in call.take_responses()] == [(1, 0), *expected]

@@ -145,9 +145,9 @@ async def test_watch_gets_no_credit_while_the_client_is_not_reading():
     assert [op for op, *_ in connection.link.one_way_requests] == ["watch_credit"]
 
 
-async def test_unread_pongs_beyond_the_limit_close_the_connection(monkeypatch):
-    monkeypatch.setattr(limits, "MAX_UNSENT_BYTES", 100)
+async def test_unread_pongs_beyond_the_limit_close_the_connection():
     connection = open_watch()
+    connection.server.buffers.memory.response_bytes = 100
     connection.server.is_paused = True
     connection.send(Ping(bytes(120)), Ping())
     assert connection.is_closed

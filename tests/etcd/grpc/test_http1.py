@@ -2,7 +2,6 @@
 
 import pytest
 
-from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.call import GrpcCall
 from danube_raft.etcd.grpc.exchange import UNKNOWN_CALLER
 from danube_raft.etcd.grpc.http1 import Http1
@@ -59,10 +58,10 @@ def test_no_request_is_served_while_transport_is_paused():
     assert len(exchanges) == 2
 
 
-def test_unread_response_beyond_limit_closes_connection(monkeypatch):
-    monkeypatch.setattr(limits, "MAX_UNSENT_BYTES", 100)
+def test_unread_response_beyond_limit_closes_connection():
     exchanges, close_calls = [], []
     server = Http1(lambda _: None, exchanges.append, UNKNOWN_CALLER, lambda: close_calls.append(True))
+    server.buffers.memory.response_bytes = 100
     server.receive(b"GET /watch HTTP/1.1\r\nhost: a\r\n\r\n")
     (exchange,) = exchanges
     exchange.send_headers(200, {})

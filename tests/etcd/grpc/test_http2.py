@@ -110,22 +110,10 @@ def test_cancelled_stream_counts_against_stream_limit_until_handler_ends(monkeyp
     assert len(client.exchanges) == 3
 
 
-def test_new_stream_is_refused_above_unsent_bytes_limit(monkeypatch):
-    monkeypatch.setattr(limits, "MAX_UNSENT_BYTES", 100_000)
+def test_new_stream_is_refused_above_unsent_bytes_limit():
     client = Client(lambda exchange: respond_immediately(exchange, b"x" * 200_000))
+    client.server.buffers.memory.response_bytes = 100_000
     client.request()
-    refused_id = client.request()
-    assert client.resets() == {refused_id: ErrorCode.REFUSED_STREAM}
-
-
-def test_new_stream_is_refused_only_once_client_stalls(monkeypatch):
-    monkeypatch.setattr(limits, "MAX_STALLED_UNSENT_BYTES", 100_000)
-    client = Client(lambda exchange: respond_immediately(exchange, b"x" * 200_000))
-    client.request()
-    client.server.refresh_rate_limits()
-    client.request()
-    assert client.resets() == {}
-    client.server.refresh_rate_limits()
     refused_id = client.request()
     assert client.resets() == {refused_id: ErrorCode.REFUSED_STREAM}
 
@@ -245,9 +233,9 @@ def test_random_frames_cause_no_crash_or_leak(seed):
     assert server.unsent_bytes == server.partial_message_bytes == 0
 
 
-def test_stream_is_reset_if_client_keeps_sending_without_reading(monkeypatch):
-    monkeypatch.setattr(limits, "MAX_STALLED_UNSENT_BYTES", 100)
+def test_stream_is_reset_if_client_keeps_sending_without_reading():
     client = Client()
+    client.server.buffers.memory.response_bytes = 100
     client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
     stream_id = client.request(end=False)
     (exchange,) = client.exchanges
@@ -260,9 +248,9 @@ def test_stream_is_reset_if_client_keeps_sending_without_reading(monkeypatch):
     assert (client.resets(), client.server.unsent_bytes) == ({stream_id: ErrorCode.INTERNAL_ERROR}, 0)
 
 
-def test_stream_writing_above_unsent_bytes_limit_is_reset(monkeypatch):
-    monkeypatch.setattr(limits, "MAX_UNSENT_BYTES", 100_000)
+def test_stream_writing_above_unsent_bytes_limit_is_reset():
     client = Client()
+    client.server.buffers.memory.response_bytes = 100_000
     _, second, _ = (client.request() for _ in range(3))
     for exchange, size in zip(client.exchanges, (200_000, 200_000, 10), strict=True):
         exchange.send_headers(200, {})
@@ -272,9 +260,22 @@ def test_stream_writing_above_unsent_bytes_limit_is_reset(monkeypatch):
     assert (client.resets(), client.server.unsent_bytes) == ({second: ErrorCode.INTERNAL_ERROR}, 200_010 - 65_535)
 
 
-def test_batch_of_small_messages_is_sent_above_unsent_bytes_limit(monkeypatch):
-    monkeypatch.setattr(limits, "MAX_UNSENT_BYTES", 100_000)
+def test_exceeded_share_resets_only_calls_of_connections_that_hold_much():
+    heavy, light = Client(), Client()
+    for client, size in ((heavy, 200_000), (light, 66_000)):
+        client.server.buffers.memory.response_bytes = 1 << 20
+        client.server.buffers.add(1 << 20)
+        client.request()
+        client.exchanges[0].send_headers(200, {})
+        for _ in range(2):
+            client.exchanges[0].write(bytes(size))
+        client.step()
+    assert (heavy.resets(), light.resets()) == ({1: ErrorCode.INTERNAL_ERROR}, {})
+
+
+def test_batch_of_small_messages_is_sent_above_unsent_bytes_limit():
     client = Client()
+    client.server.buffers.memory.response_bytes = 100_000
     client.h2.increment_flow_control_window(100_000)
     client.request()
     client.request(end=False)

@@ -73,40 +73,44 @@ async def port_with_unread_responses(sizes):
             await port.drain(0)
 
 
-async def test_largest_stalled_connections_are_closed_at_total_buffer_limit(monkeypatch):
-    """Each client stays below the limit of a connection, and together they could fill the memory."""
-    monkeypatch.setattr(limits, "MAX_PORT_BUFFER_BYTES", 5 << 20)
-    async with port_with_unread_responses([0, 1 << 20, 2 << 20, 3 << 20, 4 << 20]) as (port, exchanges):
+async def check_limits(port, count):
+    for _ in range(count):
         port._enforce_connection_limits()
-        await asyncio.gather(*map(closed_future, exchanges[3:]))
-        assert [each.is_finished for each in exchanges] == [False, False, False, True, True]
+        port._limit_check_timer.cancel()
+        await next_iteration()
 
 
-@pytest.mark.parametrize(
-    ("is_watch", "size_mib", "reserve_mib", "check_count", "closed_count"),
-    [
-        (True, 3, 5, 2, 0),
-        (False, 3, 5, 1, 2),
-        (True, 4, 5, 1, 1),
-        (True, 3, 0, 1, 2),
-        (True, 3, 5, limits.MAX_UNREAD_CHECKS + 3, 2),
-    ],
-)
-async def test_only_watch_calls_that_have_not_stalled_use_the_reserve(
-    monkeypatch, is_watch, size_mib, reserve_mib, check_count, closed_count
-):
-    monkeypatch.setattr(limits, "MAX_PORT_BUFFER_BYTES", 5 << 20)
-    async with port_with_unread_responses([size_mib << 20] * 3) as (port, exchanges):
-        port.measure_watch_reserve = lambda _held_bytes: reserve_mib << 20
-        for exchange in exchanges:
-            exchange.is_watch = is_watch
+@pytest.mark.parametrize(("share_mib", "closed_count"), [(12, 0), (10, 1), (5, 2)])
+async def test_largest_stalled_connections_are_closed_while_the_share_is_full(share_mib, closed_count):
+    async with port_with_unread_responses([0, 1 << 20, 2 << 20, 3 << 20, 4 << 20]) as (port, exchanges):
+        port.buffers.memory.response_bytes = share_mib << 20
+        await check_limits(port, 1)
+        assert not any(each.is_finished for each in exchanges), "a peak closes nothing"
+        await check_limits(port, 2)
+        assert [each.is_finished for each in exchanges] == [False] * (5 - closed_count) + [True] * closed_count
+    await next_iteration()
+    assert port.buffers.total_bytes == 0
 
-        for _ in range(check_count):
-            port._enforce_connection_limits()
-            port._limit_check_timer.cancel()
-            await next_iteration()
-        assert sum(each.is_finished for each in exchanges) == closed_count
-        assert all(each.is_connection_slow == (check_count > 1) for each in exchanges)
+
+@pytest.mark.parametrize("is_read_waiting", [False, True])
+async def test_stalled_large_responses_are_closed_only_if_another_read_waits(is_read_waiting):
+    async with port_with_unread_responses([100_000] * 3) as (port, exchanges):
+        port.buffers.memory.response_bytes = 10 << 20
+        for exchange, size_mib in zip(exchanges, (0, 2, 3), strict=True):
+            exchange.held_bytes = size_mib << 20
+        port.buffers.large_bytes = 5 << 20
+        port.buffers.read_wait_checks = 0 if is_read_waiting else None
+        await check_limits(port, 2)
+        assert [each.is_finished for each in exchanges] == [False, False, is_read_waiting]
+
+
+async def test_only_a_port_with_traffic_reports_it():
+    async with port_with_unread_responses([0]) as (port, _):
+        reports = []
+        port.on_traffic = lambda: reports.append(True)
+        await next_iteration()
+        await check_limits(port, 3)
+        assert reports == [True]
 
 
 @pytest.mark.parametrize("writes_again", [True, False])
@@ -262,18 +266,14 @@ def closed_future(exchange):
     return closed
 
 
-@pytest.mark.parametrize("is_memory_small", [False, True])
-async def test_slow_uploads_are_closed_before_a_larger_new_upload(monkeypatch, is_memory_small):
+async def test_slow_uploads_are_closed_before_a_larger_new_upload():
     arrivals, writers, exchanges = asyncio.Queue(), [], []
     with socket.socket() as bound_socket:
         bound_socket.bind(("127.0.0.1", 0))
         port = GrpcPort(arrivals.put_nowait, 10)
         await port.listen(bound_socket)
         port._limit_check_timer.cancel()
-        if is_memory_small:
-            port.max_slow_buffer_bytes = 2_000
-        else:
-            monkeypatch.setattr(limits, "MAX_PORT_BUFFER_BYTES", 5_000)
+        port.buffers.memory.request_bytes = 5_000
         for size in (1_000, 2_000, 3_000):
             writers.append((await asyncio.open_connection(*bound_socket.getsockname()))[1])
             writers[-1].write(b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9000\r\n\r\n")

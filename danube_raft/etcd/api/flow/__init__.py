@@ -5,7 +5,7 @@
                                                       └──────── backlog ◄───────┘ Overloaded
 
     call_queue.py, call_window.py     an overload waits before it is parsed; how many calls may have started
-    turns.py, waiting_turns.py        the two lanes, where large reads wait for memory; their order
+    large_read_queue.py               large reads wait for memory
     batcher.py, batch_window.py       writes and linearizable reads wait for each other; for how long
     send_queue.py     requests wait for the socket
     backlog.py        rejected requests wait for room in the node

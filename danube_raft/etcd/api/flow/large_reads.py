@@ -1,8 +1,8 @@
-"""How a read of unknown size proceeds, so that only large reads wait (`turns.py`), and only when they hold nothing.
+"""How a read of unknown size proceeds, so that only large reads wait (`large_read_queue.py`).
 
-    1. without a turn      the node returns a result of up to `SMALL_READ_BYTES`, or else an empty reply
-    2. in `SHORT_LANE`     the same, up to `SHORT_READ_BYTES` and one page
-    3. in `LONG_LANE`      page by page, at the revision that is current when the turn starts
+    1. at once             the node returns a result of up to `SMALL_READ_BYTES`, or else an empty reply
+    2. as a `SHORT_READ`   the same, up to `SHORT_READ_BYTES` and one page
+    3. as a `LONG_READ`    page by page, at the revision that is current when it leaves the queue
 
 Step 1 checks the permissions and meets the consistency level. Any later state of the node meets that level too, so the
 other steps need no quorum, and identical lists can share them (`shared_lists.py`).
@@ -16,10 +16,10 @@ from collections.abc import Callable, Generator, Iterable
 from typing import Any, Final, TypeAlias, TypeVar
 
 from danube_raft.errors import Compacted, FutureRevision, Uncertain
-from danube_raft.etcd.api.flow import turns
+from danube_raft.etcd.api.flow import large_read_queue
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
-from danube_raft.etcd.api.flow.shared_lists import ListOutcome, ListTicket
-from danube_raft.etcd.api.flow.turns import LONG_LANE, SHORT_LANE, TakeTurn
+from danube_raft.etcd.api.flow.large_read_queue import LONG_READ, SHORT_READ, WaitForMemory
+from danube_raft.etcd.api.flow.shared_lists import ListOutcome, ListShare
 from danube_raft.etcd.api.procedure import NodeRequest
 from danube_raft.etcd.api.records import EtcdError, with_header
 from danube_raft.wire.byte_key import key_bytes
@@ -32,7 +32,7 @@ MAX_RESTARTS: Final = 5
 """How often a read restarts at the current revision because the node has lost its revision. Then the call fails."""
 
 ResultT = TypeVar("ResultT")
-Reading: TypeAlias = Generator[NodeRequest | TakeTurn, WireReply, ResultT]
+Reading: TypeAlias = Generator[NodeRequest | WaitForMemory, WireReply, ResultT]
 
 
 def has_result(reply: WireReply) -> bool:
@@ -45,41 +45,41 @@ def read_in_one_reply(operation: GetOp | ReadTxnOp, consistency: str) -> Reading
     reply = yield NodeRequest(operation, consistency)
     if len(reply) > REPLY_RESULT:
         return reply
-    yield TakeTurn(SHORT_LANE)
-    return (yield from _read_again(operation._replace(max_bytes=turns.SHORT_READ_BYTES), consistency, reply))
+    yield WaitForMemory(SHORT_READ)
+    return (yield from _read_again(operation._replace(max_bytes=large_read_queue.SHORT_READ_BYTES), consistency, reply))
 
 
 def read_short_list(
-    ticket: ListTicket, consistency: str, encode: Callable[[WireReply], Reading[ChunkedMessage]]
+    share: ListShare, consistency: str, encode: Callable[[WireReply], Reading[ChunkedMessage]]
 ) -> Reading[ChunkedMessage | None]:
     """Step 2 of a list. Returns None if the list needs step 3."""
-    yield TakeTurn(SHORT_LANE, ticket=ticket)
-    if (outcome := ticket.find_outcome()) is not None:
-        yield from _check_permission(ticket, outcome, consistency)
+    yield WaitForMemory(SHORT_READ, share=share)
+    if (outcome := share.find_outcome()) is not None:
+        yield from _check_permission(share, outcome, consistency)
         return None if outcome.response is None else outcome.response.copy()
 
-    operation = ticket.operation._replace(max_bytes=turns.SHORT_READ_BYTES)
-    reply = yield from _read_again(operation, consistency, ticket.first_reply)
+    operation = share.operation._replace(max_bytes=large_read_queue.SHORT_READ_BYTES)
+    reply = yield from _read_again(operation, consistency, share.first_reply)
     response = (yield from encode(reply)) if has_result(reply) else None
-    ticket.share(reply, response)
+    share.offer(reply, response)
     return response
 
 
-def _check_permission(ticket: ListTicket, outcome: ListOutcome, consistency: str) -> Reading[None]:
+def _check_permission(share: ListShare, outcome: ListOutcome, consistency: str) -> Reading[None]:
     """Read one key of the list's range, because the client may have lost its permission while it waited.
 
     The round trip also keeps a burst of identical lists from being served in one event-loop iteration.
     """
-    yield from _read_again(ticket.operation._replace(limit=1, keys_only=True, total=False), consistency, outcome.reply)
+    yield from _read_again(share.operation._replace(limit=1, keys_only=True, total=False), consistency, outcome.reply)
 
 
-def take_turn_for_write(steps: Iterable[Operation[Any]]) -> Reading[None]:
-    """Wait for a turn if the ranges that these steps return are large at the moment."""
+def wait_before_write(steps: Iterable[Operation[Any]]) -> Reading[None]:
+    """Wait for memory if the ranges that these steps return are large at the moment."""
     ranges = tuple([read.to_step() for step in steps if (read := _returned_range(step)) is not None])
     if not ranges:
         return
 
-    size_estimate = ReadTxnOp(compare=(), then=ranges, else_=(), max_bytes=turns.SMALL_READ_BYTES)
+    size_estimate = ReadTxnOp(compare=(), then=ranges, else_=(), max_bytes=large_read_queue.SMALL_READ_BYTES)
     try:
         reply = yield NodeRequest(size_estimate, STALE, retries_denial=False, logs_denial=False)
     except EtcdError as error:
@@ -88,7 +88,7 @@ def take_turn_for_write(steps: Iterable[Operation[Any]]) -> Reading[None]:
             raise
     else:
         if not has_result(reply):
-            yield TakeTurn(LONG_LANE)
+            yield WaitForMemory(LONG_READ)
 
 
 def _returned_range(step: Operation[Any]) -> RangeStep | None:
@@ -117,15 +117,15 @@ def read_in_pages(
     read_at: Callable[[int], Reading[ChunkedMessage]],
     consistency: str,
     earlier_reply: WireReply,
-    ticket: ListTicket | None = None,
+    share: ListShare | None = None,
 ) -> Reading[ChunkedMessage]:
-    """Step 3. `read_at` reads the response at a revision, and yields `TakeTurn` between its pages."""
+    """Step 3. `read_at` reads the response at a revision, and yields `WaitForMemory` between its pages."""
     restart_count = 0
     while True:
-        yield TakeTurn(LONG_LANE, ticket=ticket)
-        if ticket is not None and (outcome := ticket.find_outcome()) is not None:
+        yield WaitForMemory(LONG_READ, share=share)
+        if share is not None and (outcome := share.find_outcome()) is not None:
             assert outcome.response is not None
-            yield from _check_permission(ticket, outcome, consistency)
+            yield from _check_permission(share, outcome, consistency)
             return outcome.response.copy()
 
         reply = yield from _read_again(EMPTY_RANGE_READ, consistency, earlier_reply)
@@ -141,6 +141,6 @@ def read_in_pages(
             restart_count += 1
         else:
             with_header(response.summary, reply)
-            if ticket is not None:
-                ticket.share(reply, response)
+            if share is not None:
+                share.offer(reply, response)
             return response

@@ -42,13 +42,13 @@ from danube_raft.etcd.api.flow.batch_window import (
 from danube_raft.etcd.api.flow.batcher import Batcher
 from danube_raft.etcd.api.flow.call_queue import StartedCall, create_call_queues
 from danube_raft.etcd.api.flow.cpu_turns import CpuTurns
+from danube_raft.etcd.api.flow.large_read_queue import LargeReads
 from danube_raft.etcd.api.flow.node_socket import NodeSocket, SocketCallbacks
 from danube_raft.etcd.api.flow.pending_request import PendingRequest, ReplyCallback, RequestQueue
 from danube_raft.etcd.api.flow.rejections import Rejections
 from danube_raft.etcd.api.flow.reply_decoder import ReplyDecoder, read_request_id
 from danube_raft.etcd.api.flow.reply_queue import ReplyQueue
 from danube_raft.etcd.api.flow.send_queue import SendQueue, pack_frame
-from danube_raft.etcd.api.flow.turns import create_lanes
 from danube_raft.flow.memory import MemoryAccount
 from danube_raft.kv.fair_share import RESERVE_DIVISOR, RequestHoldings, limit_with_reserve
 from danube_raft.node.handler import Credentials, unpack_caller
@@ -138,7 +138,7 @@ class NodeLink:
         reserve = MAX_PENDING_REQUESTS // RESERVE_DIVISOR, MAX_QUEUE_BYTES // RESERVE_DIVISOR
         self.call_queues = create_call_queues(self.rejections, self._measure_free_space, reserve)
         """Where unary calls wait before they use this link."""
-        self.lanes = create_lanes()
+        self.large_reads = LargeReads(self.memory)
         """Where large reads wait before they use this link."""
         self._loop = asyncio.get_running_loop()
 

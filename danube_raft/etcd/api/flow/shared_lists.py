@@ -1,4 +1,4 @@
-"""Identical lists that are in a lane together share one read and one encoding.
+"""Identical lists that are in a queue together share one read and one encoding.
 
 Before it waits, each list has met its consistency level with a request of its own, at some revision R
 (`large_reads.py`). It may return any state that the node has had since then, so the rule for sharing is:
@@ -8,7 +8,7 @@ Before it waits, each list has met its consistency level with a request of its o
 One read therefore serves all lists that were waiting when it started, however many writes follow. The result of a range
 does not depend on the user, but the permission does, so the node checks each list again before it gets the response.
 
-A response is kept only while identical lists are in the lane, and the oldest are dropped at a limit.
+A response is kept only while identical lists are in the queue, and the oldest are dropped at a limit.
 """
 
 from __future__ import annotations
@@ -23,35 +23,37 @@ from danube_raft.wire.key_operations import RangeOp
 
 
 class ListOutcome(NamedTuple):
-    """The outcome of a list in one lane."""
+    """The outcome of a list in one queue."""
 
     reply: WireReply
     """The node's reply without its result."""
     response: ChunkedMessage | None
-    """None if the list is too large for the lane."""
+    """None if the list is too large for the queue."""
     size_bytes: int
 
 
 class SharedLists:
-    """The lists in one lane, by their serialized requests."""
+    """The lists in one queue, by their serialized requests."""
 
-    def __init__(self, get_max_bytes: Callable[[], int]) -> None:
+    def __init__(self, get_max_bytes: Callable[[], float]) -> None:
         self._get_max_bytes = get_max_bytes
         self.counts: Counter[bytes] = Counter()
         self.outcomes: OrderedDict[bytes, ListOutcome] = OrderedDict()
         self._kept_bytes = 0
 
-    def add(self, ticket: ListTicket) -> None:
-        """Record that a list has entered the lane."""
-        self.counts[ticket.request] += 1
-        ticket.shared_lists = self
+    def add(self, share: ListShare) -> None:
+        """Record that a list is in the queue."""
+        if share.shared_lists is not self:
+            share.shared_lists = self
+            self.counts[share.request] += 1
 
-    def remove(self, ticket: ListTicket) -> None:
-        """Record that a list has left the lane."""
-        self.counts[ticket.request] -= 1
-        if not self.counts[ticket.request]:
-            del self.counts[ticket.request]
-            self._drop(ticket.request)
+    def remove(self, share: ListShare) -> None:
+        """Record that a list has left the queue."""
+        share.shared_lists = None
+        self.counts[share.request] -= 1
+        if not self.counts[share.request]:
+            del self.counts[share.request]
+            self._drop(share.request)
 
     def keep(self, request: bytes, reply: WireReply, response: ChunkedMessage | None) -> None:
         """Keep a copy of a complete response, if another list may use it."""
@@ -71,8 +73,8 @@ class SharedLists:
             self._kept_bytes -= self.outcomes.pop(request).size_bytes
 
 
-class ListTicket:
-    """The access of one list to the `SharedLists` of its current lane."""
+class ListShare:
+    """The access of one list to the `SharedLists` of its current queue."""
 
     def __init__(self, request: bytes, operation: RangeOp, first_reply: WireReply) -> None:
         self.request = request
@@ -91,7 +93,7 @@ class ListTicket:
             return None
         return outcome
 
-    def share(self, reply: WireReply, response: ChunkedMessage | None) -> None:
+    def offer(self, reply: WireReply, response: ChunkedMessage | None) -> None:
         """Offer the outcome of this list, as of the revision of `reply`."""
         if self.shared_lists is not None:
             self.shared_lists.keep(self.request, reply, response)

@@ -10,9 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from danube_raft.etcd.api.flow.node_link import NodeLink
-from danube_raft.etcd.api.flow.response_memory import ResponseMemory
 from danube_raft.etcd.api.watches.encoding import SharedPart, share_part
-from danube_raft.etcd.grpc import limits
 
 MAX_UNCHECKED_BYTES = 16 << 20
 """The node's reserve covers a response that needs this much memory."""
@@ -29,7 +27,7 @@ class LargeRevision:
 
     def __init__(self, link: NodeLink, is_json: bool, allows_fragments: bool) -> None:
         self.parts: list[SharedPart] = []
-        self._memory = ResponseMemory(link)
+        self._large_reads = link.large_reads
         self._copies = _JSON_COPIES if is_json else _GRPC_COPIES
         if allows_fragments:
             self._copies += _FRAGMENT_COPIES
@@ -47,9 +45,9 @@ class LargeRevision:
         """Whether the node has the memory to build a response from the parts, and the port to buffer it."""
         held_bytes = self._held_bytes
         planned_bytes = self._planned_bytes
-        if held_bytes > limits.MAX_PORT_BUFFER_BYTES:
-            # Without the watch reserve, the port would close the connection, and the client would ask again.
+        if held_bytes > self._large_reads.buffers.max_credit_bytes:
+            # The port could close the connection, and the client would ask again.
             return False
         if held_bytes + planned_bytes <= MAX_UNCHECKED_BYTES:
             return True
-        return self._memory.has_memory_for(held_bytes, planned_bytes)
+        return self._large_reads.has_memory_for(held_bytes, planned_bytes)

@@ -3,7 +3,8 @@
 The node checks the permission for exactly that key or range, at the start and whenever users change. If the
 connection to the node is lost or the node cannot serve, the watch restarts at the next revision, and the client notices
 only a pause. The node gets its credit back when the client has read the events, which limits what a slow client holds
-here. With many watches that is not enough, so they pause and restart in the same way (`backlogs.py`).
+here. With many watches that is not enough, so beyond their connection's credit (`grpc/send_buffers.py`) they pause, and
+restart in the same way.
 
 If the node or the port has no room for a watch, a create request is rejected. A watch that the client already has is
 retried instead, and so is one that it may be resuming on a new call, because the application would lose it for good.
@@ -39,6 +40,7 @@ from danube_raft.etcd.api.watches import encoding
 from danube_raft.etcd.api.watches.large_revision import LargeRevision
 from danube_raft.etcd.api.watches.starts import WatchStarts
 from danube_raft.etcd.grpc.call import TOO_MANY_REQUESTS, GrpcCall, Rpc
+from danube_raft.etcd.grpc.send_buffers import SendBuffers
 from danube_raft.kv.events import event_revision
 from danube_raft.node.handler import EXTRA_ATTEMPT
 from danube_raft.wire.client import (
@@ -89,6 +91,7 @@ class WatchOwner(Protocol):
 
     call: Rpc
     client: Client
+    buffers: SendBuffers
     connection_id: int
     share_holder: Hashable
     is_closed: bool
@@ -314,7 +317,8 @@ class RangeWatch:
     def _process_frame(self, reply: WireReply) -> None:
         frame = None if reply[REPLY_STATUS] else read_watch_frame(reply[REPLY_RESULT:])
         events = self._unsent_events or (frame.events if isinstance(frame, EventsFrame) else ())
-        if events and self._stream.has_unread_responses and self._stream.must_pause():
+        stream = self._stream
+        if events and (stream.has_unread_responses or stream.buffers.is_full) and stream.must_pause():
             self._pause(event_revision(events[0]))
         elif isinstance(frame, EventsFrame):
             self._on_events(frame)

@@ -13,7 +13,6 @@ from collections import OrderedDict
 from typing import Final, Protocol
 from weakref import WeakKeyDictionary
 
-from danube_raft.etcd.api.watches.backlogs import Backlogs
 from danube_raft.etcd.api.watches.shares import WatchShares
 
 MAX_STARTS_IN_FLIGHT: Final = 100
@@ -35,7 +34,6 @@ class WatchStarts:
         """By call, and never empty. The first call is next."""
         self.shares = WatchShares()
         """The watches of all calls, which the calls count."""
-        self.backlogs = Backlogs()
 
     def add(self, call: object, watch: StartableWatch) -> None:
         """Start a watch now, or queue it if the window is full."""

@@ -35,8 +35,8 @@ MAX_CANCELS_IN_FLIGHT: Final = 10_000
 A client that reconnects must not create watches faster than its old ones are canceled, or a full node refuses them."""
 MAX_QUEUED_RESPONSES: Final = 40_000
 """Create and cancel requests of one call that await their response, beyond one per watch. One more fails the call."""
-STALL_CHECK_INTERVAL_S = 1.0
-"""Interval at which a call retries its paused watches."""
+RESTART_INTERVAL_S = 0.5
+"""Interval at which a call retries its paused watches, because other connections may have made room."""
 GO_CLIENT_HEADER: Final = "client-api-version"
 """The metadata that etcd's Go client adds to every call."""
 
@@ -47,6 +47,7 @@ class WatchStream:
     def __init__(self, call: Rpc, client: Client) -> None:
         self.client = client
         self.call = call
+        self.buffers = client.link.large_reads.buffers
         self.connection_id = assign_client_id(call.exchange.connection)
         self.share_holder = find_user(client, self.connection_id)
         self.is_closed = False
@@ -57,7 +58,7 @@ class WatchStream:
         self.watches_awaiting_credit: set[RangeWatch] = set()
         """The watches whose events the client has not read yet."""
         self.paused_watches: OrderedDict[RangeWatch, None] = OrderedDict()
-        """While there are any, a response is unread or a watch is starting. The end of either restarts the first."""
+        """The first restarts when the client has read all responses, when another has started, and periodically."""
         self.has_unread_responses = False
         """Whether responses are queued because the client has not read them."""
         self.were_credentials_accepted = False
@@ -66,7 +67,7 @@ class WatchStream:
         """Whether the client is known to log in again and resume its watches when the call fails."""
 
         self._next_id = 0
-        self._stall_timer: asyncio.TimerHandle | None = None
+        self._restart_timer: asyncio.TimerHandle | None = None
         self._response_queue: deque[RangeWatch | dict[str, Any]] = deque()
         """In the order of the requests: watches that have not sent `created`, and the fields of other responses."""
         self._progress_notifier = ProgressNotifier(self)
@@ -76,7 +77,6 @@ class WatchStream:
         call = self.call
         call.on_message = self.on_request
         # No `on_end`: some clients close their half of the call at once, and continue to read.
-        call.exchange.is_watch = True
         call.exchange.on_close = self.close
         call.exchange.on_sent = self.on_drained
         call.open()
@@ -219,29 +219,24 @@ class WatchStream:
         self._progress_notifier.notify_if_due()
 
     def must_pause(self) -> bool:
-        """Whether the client is too far behind for more events."""
-        return self.has_unread_responses and self.start_limiter.backlogs.must_pause(self.call.exchange)
+        """Whether the client is too far behind for more events, or the port has no room for them."""
+        if self.buffers.is_full:
+            return True
+        return self.has_unread_responses and not self.buffers.has_credit(self.call.exchange.connection_unsent_bytes)
 
     def add_paused_watch(self, watch: RangeWatch) -> None:
-        """Keep a watch until the client has room for it."""
+        """Keep a watch until there is room for its events."""
         self.paused_watches[watch] = None
-        if self._stall_timer is None:
-            self._schedule_stall_check()
+        self._schedule_restart()
 
-    def _schedule_stall_check(self) -> None:
-        self._stall_timer = asyncio.get_running_loop().call_later(STALL_CHECK_INTERVAL_S, self._check_for_stall)
+    def _schedule_restart(self) -> None:
+        if self.paused_watches and self._restart_timer is None:
+            self._restart_timer = asyncio.get_running_loop().call_later(RESTART_INTERVAL_S, self._on_restart_timer)
 
-    def _check_for_stall(self) -> None:
-        """Reset the call if its client has stopped reading, because it would hold its buffer forever."""
-        self._stall_timer = None
-        # Other connections may have made room.
+    def _on_restart_timer(self) -> None:
+        self._restart_timer = None
         self.restart_paused_watch()
-        if not self.paused_watches:
-            return
-        if self.call.exchange.has_stalled and self.must_pause():
-            self.call.exchange.abort()
-        else:
-            self._schedule_stall_check()
+        self._schedule_restart()
 
     def restart_paused_watch(self) -> None:
         """Restart one watch, if the client has room. Restarting all would fetch frames only to drop them again."""

@@ -4,7 +4,6 @@ import random
 from collections import Counter
 from contextlib import closing
 from functools import partial
-from types import SimpleNamespace
 
 import pytest
 from google.protobuf import json_format
@@ -14,12 +13,14 @@ from danube_raft.config import Config
 from danube_raft.errors import FutureRevision, PermissionDenied
 from danube_raft.etcd.api import front, gateway, kv, messages
 from danube_raft.etcd.api.client import Client
-from danube_raft.etcd.api.flow import chunks, response_memory, turns
+from danube_raft.etcd.api.execution import Execution
+from danube_raft.etcd.api.flow import chunks, large_read_queue, response_memory
 from danube_raft.etcd.api.flow.chunks import CHUNK_BYTES, ChunkedMessage
-from danube_raft.etcd.api.flow.turns import LONG_LANE
+from danube_raft.etcd.api.flow.large_read_queue import LONG_READ
 from danube_raft.etcd.api.records import translate_error
 from danube_raft.etcd.api.txn import txn as serve_txn
 from danube_raft.etcd.api.unary import serve_unary
+from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.call import GrpcCall, Status
 from danube_raft.etcd.grpc.frames import ErrorCode
 from danube_raft.kv import transaction
@@ -72,9 +73,9 @@ class Port:
         self.node.advance(1_000)
         self.link, self.connections = SteppedLink(self.node), []
         self.link.config = Config()
-        for lane in self.link.lanes.values():
-            lane.budget_bytes = 3 * LIST_BYTES // 2
-        self.long_lane = self.link.lanes[LONG_LANE]
+        self.memory, self.buffers = self.link.memory, self.link.large_reads.buffers
+        self.memory.response_bytes = 8 * LIST_BYTES
+        self.long_reads = self.link.large_reads.queues[LONG_READ]
         self.peak_held_bytes = 0
         self.reader = self.connect()
 
@@ -93,6 +94,7 @@ class Port:
             handlers[connection.path](call, Client(self.link, b""))
 
         connection = Connection(serve)
+        connection.server.buffers = self.buffers
         connection.h2.increment_flow_control_window(1 << 30)
         self.connections.append(connection)
         set_reading(connection, is_reading)
@@ -104,7 +106,7 @@ class Port:
     def step(self):
         self.node.advance(1)
         has_replies = self.link.deliver_replies()
-        self.peak_held_bytes = max(self.peak_held_bytes, sum(turn.held_bytes for turn in self.long_lane._started))
+        self.peak_held_bytes = max(self.peak_held_bytes, self.buffers.large_bytes)
         for connection in self.connections:
             connection.step()
         return has_replies
@@ -119,23 +121,15 @@ class Port:
         self.settle()
         return call
 
-    def pass_time(self, duration_s, slow_calls=()):
-        """Run the checks of this duration. `slow_calls` read a few bytes before each."""
-        for _ in range(int(duration_s / turns.STALL_CHECK_INTERVAL_S)):
-            for call in slow_calls:
-                if not (call.is_done or call.connection.resets()):
-                    call.connection.h2.increment_flow_control_window(20, call.stream_id)
-            self.settle()
-            for lane in self.link.lanes.values():
-                lane._check_stalls()
+    def fill_memory(self):
+        """Start lists of clients that do not read, until large reads must wait."""
+        calls = [self.start(self.connect(is_reading=False)) for _ in range(5)]
         self.settle()
-
-    def fill_lane(self):
-        """Start lists of clients that do not read, until the lane is full."""
-        calls = [self.start(self.connect(is_reading=False)) for _ in range(3)]
-        self.settle()
-        assert self.long_lane.is_full
+        assert not self.buffers.has_room_for_reads
         return calls
+
+    def is_reading_pages(self):
+        return any(read.held_bytes for read in self.long_reads._readers)
 
 
 def set_reading(connection, is_reading):
@@ -145,39 +139,124 @@ def set_reading(connection, is_reading):
 
 @pytest.fixture
 def port(monkeypatch):
-    monkeypatch.setattr(turns, "SMALL_READ_BYTES", 700)
-    monkeypatch.setattr(turns, "SHORT_READ_BYTES", 1_400)
+    monkeypatch.setattr(large_read_queue, "SMALL_READ_BYTES", 700)
+    monkeypatch.setattr(large_read_queue, "SHORT_READ_BYTES", 1_400)
     monkeypatch.setattr("danube_raft.etcd.grpc.exchange.OUTPUT_BUDGET_S", 3_600)
-    # The tests run the checks themselves.
-    monkeypatch.setattr(turns.Lane, "_schedule_stall_check", lambda _: None)
     with closing(Port()) as port:
         puts = [{"request_put": {"key": b"k%02d" % number, "value": bytes(VALUE_BYTES)}} for number in range(KEY_COUNT)]
         for first in (0, KEY_COUNT // 2):
             port.call("Txn", success=puts[first : first + KEY_COUNT // 2])
         yield port
-    for lane in port.link.lanes.values():
-        assert (lane._started, lane._waiting, lane._waiting_bytes) == ({}, {}, 0)
-        assert (lane._parked, lane._deliveries) == ({}, {})
-        assert (lane._started_bytes, lane._shared_lists.counts, lane._shared_lists.outcomes) == (0, {}, {})
+    for queue in port.link.large_reads.queues.values():
+        assert not any((queue._readers, list(queue._waiting), queue._passed_over, queue._unsent_bytes))
+        assert not any((queue._waiting_bytes, queue._shared_lists.counts, queue._shared_lists.outcomes))
+    assert (port.buffers.total_bytes, port.buffers.large_bytes, port.link.large_reads.uncharged_bytes) == (0, 0, 0)
 
 
-@pytest.mark.parametrize("budget_bytes", [LIST_BYTES // 4, 3 * LIST_BYTES // 2])
-def test_burst_is_served_in_order_within_the_budget(port, budget_bytes):
-    port.long_lane.budget_bytes = budget_bytes
+@pytest.mark.parametrize("share_bytes", [LIST_BYTES // 2, 8 * LIST_BYTES])
+def test_burst_is_served_in_order(port, share_bytes):
+    port.memory.response_bytes = share_bytes
     calls, done = [port.start() for _ in range(8)], []
     while port.step():
         done += [call for call in calls if call not in done and call.is_done]
     assert done == calls
     assert {len(call.response.kvs) for call in calls} == {KEY_COUNT}
-    assert port.peak_held_bytes < budget_bytes + LIST_BYTES + turns.MAX_READERS * 3 * VALUE_BYTES
+
+
+@pytest.mark.parametrize("seed", series(3, long=60))
+def test_random_clients_are_all_served_within_the_share(port, seed):
+    rng, calls = random.Random(seed), []
+    port.memory.response_bytes = rng.randrange(2 * LIST_BYTES, 20 * LIST_BYTES)
+    connections = [port.connect(is_reading=False) for _ in range(6)]
+    for _ in range(40):
+        limit = rng.randint(2, KEY_COUNT)
+        calls.append((limit, port.start(rng.choice(connections), **ALL_KEYS, limit=limit)))
+        for _ in range(rng.randrange(6)):
+            port.step()
+        _, call = calls[index := rng.randrange(len(calls))]
+        if rng.random() < 0.3 and not call.is_done:
+            call.connection.h2.reset_stream(call.stream_id)
+            del calls[index]
+    assert port.peak_held_bytes < 3 * port.memory.response_bytes // 4
+
+    for connection in connections:
+        set_reading(connection, True)
+    port.settle()
+    assert [len(call.response.kvs) for _, call in calls] == [limit for limit, _ in calls]
+
+
+def test_light_user_does_not_wait_for_the_connections_of_a_heavy_user(port, monkeypatch):
+    light_connection = port.connect()
+    monkeypatch.setattr(
+        Execution, "_find_user", lambda execution: execution._exchange.connection is light_connection.server
+    )
+    heavy_calls = [port.start() for _ in range(12)]
+    light_call = port.start(light_connection)
+    while not light_call.is_done:
+        assert port.step() or port.step()
+    assert sum(call.is_done for call in heavy_calls) <= 2 * large_read_queue.MAX_READERS
+
+
+def test_unread_response_of_any_size_blocks_nobody(port):
+    port.start(port.connect(is_reading=False), "Txn", success=[{"request_range": ALL_KEYS}] * 10)
+    port.settle()
+    assert len(port.call("Range", **ALL_KEYS).response.kvs) == KEY_COUNT
+
+
+def test_unsent_responses_delay_only_large_reads(port):
+    unread_calls = port.fill_memory()
+    waiting = port.start()
+    assert port.call("Put", key=b"small", value=bytes(100)).response.header.revision
+    assert port.call("Range", key=b"small").response.count == 1
+    assert port.call("Range", **ALL_KEYS, count_only=True).response.count == KEY_COUNT
+    assert (waiting.is_done, port.buffers.read_wait_checks) == (False, 0)
+    for call in unread_calls:
+        set_reading(call.connection, True)
+    port.settle()
+    assert {len(call.response.kvs) for call in (waiting, *unread_calls)} == {KEY_COUNT}
+
+
+def test_burst_of_lists_does_not_delay_a_short_read(port):
+    lists = [port.start() for _ in range(8)]
+    short_read = port.start(**ALL_KEYS, limit=2)
+    while not short_read.is_done:
+        assert port.step() or port.step()
+    assert not lists[2].is_done
+
+
+def test_response_is_charged_for_its_unsent_part(port):
+    port.memory.response_bytes = 100 * LIST_BYTES
+    call = port.start(port.connect(is_reading=False), "Txn", success=[{"request_range": ALL_KEYS}] * 4)
+    call.connection.h2.increment_flow_control_window(7 * LIST_BYTES // 2, call.stream_id)
+    port.settle()
+    assert LIST_BYTES // 2 < port.buffers.large_bytes < 5 * LIST_BYTES // 2, "the charge lags by at most one chunk"
+
+
+def test_only_a_call_that_is_not_read_times_out(port, monkeypatch):
+    monkeypatch.setattr(limits, "SLOW_READER_TIMEOUT_S", 3)
+    slow, stalled = (port.start(port.connect(is_reading=False)) for _ in range(2))
+    for _ in range(6):
+        slow.connection.h2.increment_flow_control_window(100, slow.stream_id)
+        port.settle()
+        for call in (slow, stalled):
+            call.connection.server.check_unread_streams()
+    assert (slow.connection.resets(), stalled.connection.resets()) == ({}, {1: ErrorCode.INTERNAL_ERROR})
+
+
+def test_account_follows_the_limit_and_the_store(port):
+    memory = response_memory.ResponseMemory(port.link)
+    shares = []
+    for limit_mib, store_mib in ((512, 1), (1_024, 1), (1_024, 500)):
+        memory.update({"memory_limit_bytes": limit_mib << 20, "state_memory_bytes": store_mib << 20})
+        shares.append(port.memory.response_bytes >> 20)
+    assert shares == [193, 513, 80]
 
 
 @pytest.fixture(params=[3, KEY_COUNT], ids=["short", "long"])
 def shared_list(request, port, monkeypatch):
-    """The fields of a list whose lane has the memory to share it."""
-    monkeypatch.setattr(turns, "SHORT_READ_BYTES", 4 * VALUE_BYTES)
-    for lane in port.link.lanes.values():
-        lane.budget_bytes = 6 * LIST_BYTES
+    """The fields of a list that the port has the memory to share."""
+    monkeypatch.setattr(large_read_queue, "SHORT_READ_BYTES", 4 * VALUE_BYTES)
+    port.memory.response_bytes = 24 * LIST_BYTES
     return {**ALL_KEYS, "limit": request.param}
 
 
@@ -189,7 +268,7 @@ def test_identical_lists_share_an_encoding_beside_writes(port, shared_list, monk
         port.step()
         port.node.send("put", "k00", bytes(VALUE_BYTES))
     assert {len(call.response.kvs) for call in calls} == {shared_list["limit"]}
-    assert len(encoded_records) <= turns.MAX_READERS * shared_list["limit"]
+    assert len(encoded_records) <= large_read_queue.MAX_READERS * shared_list["limit"]
 
 
 @pytest.mark.parametrize("seed", series(1, long=40))
@@ -216,7 +295,7 @@ def test_shared_list_needs_the_permission_at_its_turn(port, shared_list, monkeyp
         is_denied = (operation.start, operation.end) == (b"k", b"l")
         return send(user, op, operation, lambda reply: on_reply(denial if is_denied else reply), *options)
 
-    calls, send = [port.start(port.reader, **shared_list) for _ in range(8)], port.link.request
+    calls, send = [port.start(port.reader, **shared_list) for _ in range(30)], port.link.request
     while not calls[0].is_done:
         assert port.step() or port.step()
     monkeypatch.setattr(port.link, "request", deny_range)
@@ -225,43 +304,15 @@ def test_shared_list_needs_the_permission_at_its_turn(port, shared_list, monkeyp
 
 
 def test_kept_responses_stay_within_their_limit(port):
-    port.long_lane.budget_bytes, kept_counts = 10 * LIST_BYTES, set()
+    port.memory.response_bytes, kept_counts = 40 * LIST_BYTES, set()
     calls = [port.start(**ALL_KEYS, limit=KEY_COUNT + number % 4) for number in range(8)]
     while port.step():
-        kept_counts.add(len(port.long_lane._shared_lists.outcomes))
+        kept_counts.add(len(port.long_reads._shared_lists.outcomes))
     assert (max(kept_counts), {len(call.response.kvs) for call in calls}) == (2, {KEY_COUNT})
 
 
-def test_cancellation_during_a_response_lets_new_reads_go_first(port):
-    unread = port.start(port.connect(is_reading=False), "Txn", success=[{"request_range": ALL_KEYS}] * 8)
-    port.settle()
-    port.long_lane.budget_bytes = LIST_BYTES // 4
-    older_calls = [port.start() for _ in range(6)]
-    port.settle()
-    unread.connection.h2.reset_stream(unread.stream_id)
-    newest = port.start(**ALL_KEYS, limit=KEY_COUNT)
-    while not newest.is_done:
-        assert port.step() or port.step()
-    assert not older_calls[-1].is_done
-
-
-def test_unsent_responses_delay_only_long_reads(port):
-    unread_calls = port.fill_lane()
-    waiting = port.start()
-    assert (port.call("Put", key=b"big", value=bytes(1_000))).response.header.revision
-    assert (port.call("Range", key=b"big")).response.count == 1
-    assert len((port.call("Range", **ALL_KEYS, limit=2)).response.kvs) == 2
-    assert (port.call("Range", **ALL_KEYS, count_only=True)).response.count == KEY_COUNT
-    assert len((port.call("RangeStream", **ALL_KEYS)).response.range_response.kvs) == KEY_COUNT
-    assert not waiting.is_done
-    for call in unread_calls:
-        set_reading(call.connection, True)
-    port.settle()
-    assert {len(call.response.kvs) for call in (waiting, *unread_calls)} == {KEY_COUNT}
-
-
 def test_writes_wait_only_if_they_return_large_ranges(port):
-    unread_calls, put = port.fill_lane(), {"request_put": {"key": b"a"}}
+    unread_calls, put = port.fill_memory(), {"request_put": {"key": b"a"}}
     assert port.call("Txn", success=[put, {"request_range": {"key": b"a", "range_end": b"b"}}]).response.succeeded
     assert port.call("Txn", success=[put], failure=[{"request_range": {**ALL_KEYS, "revision": 99}}]).response.succeeded
     txn = port.start(None, "Txn", success=[put, {"request_range": ALL_KEYS}])
@@ -275,7 +326,6 @@ def test_writes_wait_only_if_they_return_large_ranges(port):
 
 
 def test_connection_that_does_not_read_delays_only_itself(port):
-    port.long_lane.budget_bytes = 3 * LIST_BYTES
     connection = port.connect(is_reading=False)
     unread_calls = [port.start(connection) for _ in range(6)]
     port.settle()
@@ -285,128 +335,8 @@ def test_connection_that_does_not_read_delays_only_itself(port):
     assert {len(call.response.kvs) for call in unread_calls} == {KEY_COUNT}
 
 
-def test_stalled_clients_lose_their_turns_in_a_full_lane(port):
-    unread_calls = port.fill_lane()
-    queued, waiting = port.start(unread_calls[0].connection), port.start()
-    for _ in range(int(turns.STALL_TIMEOUT_S / turns.STALL_CHECK_INTERVAL_S) + turns.SLOW_CHECK_COUNT):
-        port.settle()
-        assert not waiting.is_done
-        port.long_lane._check_stalls()
-    port.settle()
-    assert len(waiting.response.kvs) == KEY_COUNT
-    assert queued.connection.resets() == dict.fromkeys((1, 3), ErrorCode.INTERNAL_ERROR)
-
-
-def test_slow_client_keeps_its_turn(port, monkeypatch):
-    monkeypatch.setattr(turns, "MIN_PROGRESS_BYTES", 1_000)
-    monkeypatch.setattr(turns.limits, "SLOW_READER_TIMEOUT_S", 3 * turns.STALL_CHECK_INTERVAL_S)
-    slow, stalled, _ = port.fill_lane()
-    for _ in range(6):
-        port.long_lane._check_stalls()
-        slow.connection.h2.increment_flow_control_window(1_000, slow.stream_id)
-        port.settle()
-    assert (slow.connection.resets(), stalled.connection.resets()) == ({}, {1: ErrorCode.INTERNAL_ERROR})
-
-
-@pytest.mark.parametrize(
-    ("method", "fields"),
-    [
-        ("Range", ALL_KEYS),
-        ("Range", {**ALL_KEYS, "limit": 2}),
-        ("RangeStream", ALL_KEYS),
-        ("Txn", {"success": [{"request_range": ALL_KEYS}]}),
-    ],
-)
-def test_slow_clients_in_spare_memory_delay_no_read(port, method, fields):
-    for lane in port.link.lanes.values():
-        lane.budget_bytes, lane.measure_spare_bytes = VALUE_BYTES, lambda _: 9 * LIST_BYTES
-    slow_calls = [port.start(port.connect(is_reading=False), method, **fields) for _ in range(3)]
-    port.pass_time(2, slow_calls)
-    expected = port.call(method, **fields).response
-    for call in slow_calls:
-        set_reading(call.connection, True)
-    port.settle()
-    assert [call.response for call in slow_calls] == [expected] * 3
-
-
-def test_read_overtakes_slow_clients_without_spare_memory(port):
-    port.long_lane.budget_bytes = LIST_BYTES // 2
-    slow_calls = [port.start(port.connect(is_reading=False)) for _ in range(12)]
-    call = port.start(**ALL_KEYS, limit=4)
-    port.pass_time(turns.STALL_TIMEOUT_S + 1.5, slow_calls)
-    assert len(call.response.kvs) == 4
-    assert port.peak_held_bytes < 2 * LIST_BYTES
-
-
-def test_two_slow_clients_do_not_displace_each_other(port):
-    port.long_lane.budget_bytes = LIST_BYTES // 2
-    first, second = (port.start(port.connect(is_reading=False)) for _ in range(2))
-    port.pass_time(turns.STALL_TIMEOUT_S + 1)
-    assert first.connection.resets()
-    port.start(first.connection)
-    port.pass_time(turns.STALL_TIMEOUT_S + 1)
-    assert not second.connection.resets()
-
-
-def test_slow_client_yields_memory_that_another_read_lacks(port):
-    lane = port.long_lane
-    lane.budget_bytes, lane.measure_spare_bytes = LIST_BYTES // 4, lambda _: 2 * LIST_BYTES
-    slow = port.start(port.connect(is_reading=False))
-    port.pass_time(1)
-    lane.has_memory_for = lambda _: False
-    assert len(port.call("Range", **ALL_KEYS).response.kvs) == KEY_COUNT
-    assert slow.connection.resets()
-
-
-def test_response_is_charged_for_its_unsent_part(port):
-    call = port.start(port.connect(is_reading=False), "Txn", success=[{"request_range": ALL_KEYS}] * 4)
-    call.connection.h2.increment_flow_control_window(7 * LIST_BYTES // 2, call.stream_id)
-    port.settle()
-    (turn,) = port.long_lane._started
-    assert LIST_BYTES // 2 < turn.held_bytes < 5 * LIST_BYTES // 2, "the charge lags by at most one chunk"
-
-
-@pytest.mark.parametrize("seed", series(2, long=60))
-def test_random_slow_clients_starve_no_read_and_stay_in_bounds(port, seed):
-    rng, lane, slow_calls = random.Random(seed), port.long_lane, []
-    lane.budget_bytes, spare_bytes = rng.randrange(3_000, 2 * LIST_BYTES), seed % 4 * LIST_BYTES
-    lane.measure_spare_bytes = lambda _: spare_bytes
-    for _ in range(3):
-        limits = [rng.randint(10, KEY_COUNT) for _ in range(rng.randrange(6))]
-        slow_calls += [port.start(port.connect(is_reading=False), **ALL_KEYS, limit=limit) for limit in limits]
-        port.pass_time(rng.random(), slow_calls)
-        call = port.start(**ALL_KEYS, limit=(limit := rng.randint(4, KEY_COUNT)))
-        port.pass_time(turns.STALL_TIMEOUT_S + 4, rng.sample(slow_calls, len(slow_calls) // 2))
-        assert len(call.response.kvs) == limit
-        assert sum(turn.held_bytes for turn in lane._parked) <= spare_bytes
-    assert port.peak_held_bytes < lane.budget_bytes + 1.05 * (LIST_BYTES + turns.MAX_READERS * 3 * VALUE_BYTES)
-
-
-@pytest.mark.parametrize(("store_gib", "free_gib", "has_spare"), [(1, 20, True), (20, 20, False), (1, 0, False)])
-def test_spare_memory_leaves_what_the_store_needs(monkeypatch, store_gib, free_gib, has_spare):
-    monkeypatch.setattr(response_memory, "read_memory_limit", partial(MemoryLimit, 24 << 30, "RAM", free_gib << 30))
-    monkeypatch.setattr(response_memory, "parse_status", lambda _: {"state_memory_bytes": store_gib << 30, "keys": 1})
-    link = SimpleNamespace(config=Config(), lanes=turns.create_lanes(), request=lambda *args: args[-1]((1, 1, 0)))
-    response_memory.ResponseMemory(link).configure_lanes()
-    assert {lane.measure_spare_bytes(0) > 0 for lane in link.lanes.values()} == {has_spare}
-
-
-@pytest.mark.parametrize(
-    ("limit_mib", "store_mib", "free_mib", "reserve_mib"),
-    [(8_192, 100, 7_000, 324), (2_048, 1, 1_900, 224), (1_024, 1, 900, 0), (8_192, 5_700, 2_000, 0), (8_192, 1, 64, 0)],
-)
-def test_watch_reserve_leaves_what_the_store_needs(monkeypatch, limit_mib, store_mib, free_mib, reserve_mib):
-    limit = MemoryLimit(limit_mib << 20, "RAM", free_mib << 20)
-    monkeypatch.setattr(response_memory, "read_memory_limit", lambda: limit)
-    monkeypatch.setattr(response_memory, "parse_status", lambda _: {"state_memory_bytes": store_mib << 20, "keys": 1})
-    link = SimpleNamespace(config=Config(), request=lambda *args: args[-1]((1, 1, 0)))
-    grpc_port = SimpleNamespace()
-    response_memory.ResponseMemory(link).configure_port(grpc_port)
-    assert grpc_port.measure_watch_reserve(300 << 20) == reserve_mib << 20
-
-
-def test_cancellation_frees_waiting_reading_and_sending_turns(port):
-    calls = [*port.fill_lane(), port.start(), port.start()]
+def test_cancellation_frees_reads_in_every_state(port):
+    calls = [*port.fill_memory(), port.start(), port.start()]
     port.settle()
     for call in reversed(calls):
         call.connection.h2.reset_stream(call.stream_id)
@@ -414,33 +344,36 @@ def test_cancellation_frees_waiting_reading_and_sending_turns(port):
     reading = port.start()
     for _ in range(6):
         port.step()
-    assert port.long_lane._started
+    assert port.long_reads._readers
     reading.connection.h2.reset_stream(reading.stream_id)
     port.settle()
-    assert not port.long_lane._started
+    assert not port.buffers.total_bytes
     assert not any(connection.server.cancelled_but_running_count for connection in port.connections)
 
 
-def test_waiting_reads_are_limited(port, monkeypatch):
-    port.fill_lane()
-    monkeypatch.setattr(turns, "MAX_WAITING_BYTES", turns.WAITING_OVERHEAD_BYTES)
+def test_waiting_reads_are_limited(port):
+    port.fill_memory()
+    port.memory.request_bytes = large_read_queue.WAITING_OVERHEAD_BYTES
     assert not (port.call("Range", **ALL_KEYS)).is_done
     assert (port.call("Range", **ALL_KEYS)).status == (Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
+    light_call = port.start()
+    port.settle()
+    assert not light_call.is_done
 
 
 @pytest.mark.parametrize("method", ["Range", "Txn"])
 def test_waiting_and_paused_reads_survive_a_compaction(port, method):
-    port.long_lane.budget_bytes = LIST_BYTES // 4
-    unread = port.start(port.connect(is_reading=False))
+    unread_calls = [port.start(port.connect(is_reading=False), **ALL_KEYS, limit=15) for _ in range(4)]
     port.settle()
     fields = ALL_KEYS if method == "Range" else {"success": [{"request_range": ALL_KEYS}] * 2}
     calls = [port.start(None, method, **fields) for _ in range(3)]
     port.settle()
-    assert any(turn.resume and turn.held_bytes for turn in port.long_lane._started), "a read is paused between pages"
+    assert port.is_reading_pages(), "a read is paused between pages"
     for key in (b"k00", b"k19", b"k01"):
         revision = (port.call("Put", key=key, value=b"new")).response.header.revision
     assert (port.call("Compact", revision=revision)).response
-    set_reading(unread.connection, True)
+    for call in unread_calls:
+        set_reading(call.connection, True)
     port.settle()
     expected = (port.call(method, **fields)).response
     assert [call.response for call in calls] == [expected] * 3
@@ -467,10 +400,10 @@ def test_paused_read_restarts_if_the_node_went_back():
     procedure = kv.read_range(messages.RangeRequest(**ALL_KEYS))
     first_request, reply = next(procedure), (1, 1, 0, 1, 1, 1, 9)
     for _ in range(2):
-        assert isinstance(procedure.send(reply), turns.TakeTurn)
+        assert isinstance(procedure.send(reply), large_read_queue.WaitForMemory)
         next(procedure)
     procedure.send(reply)
-    assert isinstance(procedure.throw(future_revision_error(8)), turns.TakeTurn)
+    assert isinstance(procedure.throw(future_revision_error(8)), large_read_queue.WaitForMemory)
     next(procedure)
     assert procedure.send((1, 1, 0, 1, 1, 1, 8)).consistency == first_request.consistency
 
@@ -481,18 +414,18 @@ def future_revision_error(node_revision):
 
 def test_paged_transaction_is_charged_for_empty_results(port):
     empty_read = {"request_range": {"key": b"missing"}}
-    port.long_lane.budget_bytes, port.long_lane.has_memory_for = 200, lambda _: False
+    port.memory.response_bytes, port.link.large_reads.has_memory_for = 200, lambda _: False
     last_read = {"request_range": {**ALL_KEYS, "limit": 3}}
     assert port.call("Txn", success=[empty_read, last_read]).response.succeeded
     assert port.call("Txn", success=[*[empty_read] * 40, last_read]).status[0] == Status.RESOURCE_EXHAUSTED
 
 
 def test_paged_transaction_is_read_in_batches_at_one_revision(port, monkeypatch):
-    monkeypatch.setattr(turns, "SHORT_READ_BYTES", 6 * VALUE_BYTES)
+    monkeypatch.setattr(large_read_queue, "SHORT_READ_BYTES", 6 * VALUE_BYTES)
     keys = [b"k%02d" % (number // 10) if number % 10 == 9 else b"missing" for number in range(100)]
     compares = [{"key": key, "target": 0, "result": 2, "version": 2} for key in keys]
     call = port.start(None, "Txn", compare=compares, success=[{"request_range": {"key": key}} for key in keys])
-    while not port.long_lane._started:
+    while not port.long_reads._readers:
         port.step()
     port.step()
     port.node.send("put", "k09", b"new")
@@ -521,12 +454,12 @@ def test_read_with_limit_holds_only_that_many_records(port, method, sort_target)
     assert 0 < port.peak_held_bytes < 5 * VALUE_BYTES
 
 
-def test_response_above_the_budget_needs_free_memory(port, monkeypatch):
+def test_response_above_the_share_needs_free_memory(port, monkeypatch):
     def set_free_bytes(free_bytes):
         monkeypatch.setattr(response_memory, "read_memory_limit", partial(MemoryLimit, 1 << 40, "cgroup", free_bytes))
 
-    port.long_lane.budget_bytes = LIST_BYTES // 4
-    port.long_lane.has_memory_for = response_memory.ResponseMemory(port.link).has_memory_for
+    port.memory.response_bytes = LIST_BYTES // 4
+    response_memory.ResponseMemory(port.link).update({"keys": KEY_COUNT})
     reserve_bytes = 2 * MAX_RESERVE_BYTES + DELETE_RESERVE_BYTES_PER_KEY * KEY_COUNT
     set_free_bytes(reserve_bytes)
     assert len((port.call("Range", **ALL_KEYS)).response.kvs) == KEY_COUNT
@@ -544,7 +477,7 @@ def test_delete_above_the_read_limit_returns_the_deleted_records(port, monkeypat
     port.link.request(b"", "allocate_id", ("ids", 1), lambda _: None, None, 1_000)
     port.settle()
     call = port.start(None, "DeleteRange", key=b"\0", range_end=b"\0", prev_kv=True)
-    while not any(turn.held_bytes for turn in port.long_lane._started):
+    while not port.is_reading_pages():
         port.step()
     if has_concurrent_write:
         port.start(None, "Put", key=b"k00", value=b"new")
@@ -597,8 +530,8 @@ def test_paged_reads_equal_the_transactions_of_the_node(port, monkeypatch, seed)
         revision = (port.call(write[0], key=key, **write[1])).response.header.revision
 
     def read(method, fields, max_bytes):
-        monkeypatch.setattr(turns, "SMALL_READ_BYTES", max_bytes)
-        monkeypatch.setattr(turns, "SHORT_READ_BYTES", max_bytes)
+        monkeypatch.setattr(large_read_queue, "SMALL_READ_BYTES", max_bytes)
+        monkeypatch.setattr(large_read_queue, "SHORT_READ_BYTES", max_bytes)
         call = port.call(method, **fields)
         statuses[call.status[0]] += 1
         return call.status if call.status[0] else call.response

@@ -8,8 +8,10 @@ import pytest
 from h2.errors import ErrorCodes
 
 from danube_raft.errors import Overloaded
-from danube_raft.etcd.api.watches import backlogs, progress, stream
+from danube_raft.etcd.api.watches import progress, stream
 from danube_raft.etcd.grpc import limits
+from danube_raft.etcd.grpc.send_buffers import CREDIT_FRACTION
+from danube_raft.node.memory_budget import largest_store_bytes, required_memory_bytes
 from tests.etcd.api.event_loop import next_iteration
 from tests.etcd.api.fake_link import FakeNodeCall, error_reply, events_frame, record, reply_at, set_window
 from tests.support.etcd.http2_client import REQUEST, Client
@@ -17,17 +19,7 @@ from tests.support.suite.seeds import series
 
 PATH = "/etcdserverpb.Watch/Watch"
 HEADERS = tuple((dict(REQUEST) | {":path": PATH}).items())
-UNSENT_LIMIT_BYTES = 100_000
-PORT_LIMIT_BYTES = 112_500
-"""With the reserve."""
-
-
-@pytest.fixture(autouse=True)
-def small_limits(monkeypatch):
-    monkeypatch.setattr(limits, "MAX_UNSENT_BYTES", UNSENT_LIMIT_BYTES)
-    monkeypatch.setattr(limits, "MAX_PORT_BUFFER_BYTES", PORT_LIMIT_BYTES // 2)
-    monkeypatch.setattr(limits, "WATCH_RESERVE_BYTES", PORT_LIMIT_BYTES // 2)
-    monkeypatch.setattr(backlogs, "MIN_BACKLOG_BYTES", 1_000)
+SHARE_BYTES = 250_000
 
 
 class NodeModel:
@@ -82,17 +74,18 @@ class NodeModel:
 
 
 def open_calls(connection_count):
-    """Watch calls on separate slow connections of one port, whose windows never limit them."""
+    """Watch calls on separate connections of one port, whose windows never limit them."""
     calls = [FakeNodeCall(PATH)]
     while len(calls) < connection_count:
         call = copy.copy(calls[0])
         call.client = Client(call.router.serve)
         call.stream_id = call.client.request(headers=HEADERS, end=False)
         calls.append(call)
+    calls[0].link.memory.response_bytes = SHARE_BYTES
     for call in calls:
+        call.client.server.buffers = call.link.large_reads.buffers
         call.client.h2.increment_flow_control_window(1 << 30)
         set_window(call, 1 << 30)
-        call.client.server.is_slow = True
     return calls
 
 
@@ -126,21 +119,12 @@ async def test_slow_clients_get_every_event_once_within_the_buffer_limit(seed):
         set_reading(call, False)
 
     for step in range(50):
-        creates_watches = step in (0, 10)
-        if creates_watches:
+        if step in (0, 10):
             for call in calls:
                 create_watches(call, watch_count // 2)
-        earlier_bytes = [call.client.server.unsent_bytes for call in calls]
         node.write(rng.choice((1, 1, 2, 7)))
         node.step()
-        unsent_bytes = [call.client.server.unsent_bytes for call in calls]
-        assert max(unsent_bytes) <= UNSENT_LIMIT_BYTES
-        # A client that was ahead keeps its excess, but no client grows beyond its share of a full port.
-        is_port_full = sum(earlier_bytes) > PORT_LIMIT_BYTES and min(earlier_bytes) > backlogs.MIN_BACKLOG_BYTES
-        if is_port_full and not creates_watches:
-            for earlier, now in zip(earlier_bytes, unsent_bytes, strict=True):
-                assert now <= max(earlier, PORT_LIMIT_BYTES / len(calls))
-        assert min(unsent_bytes) <= PORT_LIMIT_BYTES / len(calls)
+        assert not calls[0].link.large_reads.buffers.is_full
         if step > 25 and rng.random() < 0.3:
             set_reading(rng.choice(calls), rng.random() < 0.5)
 
@@ -172,19 +156,54 @@ async def test_stalled_client_does_not_pause_a_client_that_is_less_behind(watch_
     for _ in range(3):
         node.write(1)
         node.step()
-    assert stalled_call.client.server.unsent_bytes > backlogs.PAUSE_SHARE * UNSENT_LIMIT_BYTES
+    assert stalled_call.client.server.unsent_bytes > light_call.link.large_reads.buffers.max_credit_bytes
     assert light_call.link.one_way_requests == []
 
 
-@pytest.mark.parametrize("is_slow", [True, False])
-async def test_full_port_pauses_only_slow_connections(is_slow):
-    stalled_call, call = open_calls(2)
+@pytest.mark.parametrize("limit_mib", [384, 512, 1_024, 2_048, 8_192, 65_536])
+@pytest.mark.parametrize("store_fraction", [0, 1])
+@pytest.mark.parametrize("connection_count", [1, 3, 20])
+async def test_watches_pause_before_the_port_would_close_their_connection(limit_mib, store_fraction, connection_count):
+    """Each frame has 64 KiB for the account, which the test achieves by scaling the share."""
+    calls = open_calls(connection_count)
+    link, buffers = calls[0].link, calls[0].link.large_reads.buffers
+    store_bytes = store_fraction * largest_store_bytes(limit_mib << 20)
+    link.memory.update(limit_mib << 20, required_memory_bytes(store_bytes))
+    link.memory.response_bytes //= 64
+    for call in calls:
+        create_watches(call, 1)
+        link.watch_callbacks[-1](reply_at(1, 1, 1))
+        set_reading(call, False)
+
+    on_frames, revision = list(link.watch_callbacks), 1
+    while on_frames:
+        revision += 1
+        frame = events_frame(revision, value=bytes(1_000))
+        for on_frame in on_frames:
+            on_frame(frame)
+        on_frames = [on_frame for on_frame in on_frames if on_frame.__self__.node_watch_id]
+        assert not buffers.is_full
+        assert not any(call.client.server.is_over_limit() for call in calls)
+
+    equal_part_bytes = CREDIT_FRACTION * link.memory.response_bytes / (connection_count + 1)
+    for call in calls:
+        assert call.client.server.unsent_bytes == pytest.approx(equal_part_bytes, rel=0.1)
+
+
+async def test_full_port_pauses_a_watch_until_there_is_room(monkeypatch):
+    monkeypatch.setattr(stream, "RESTART_INTERVAL_S", 0)
+    (call,) = open_calls(1)
     node = NodeModel(call.link, random.Random(1))
-    fall_behind(node, stalled_call)
-    call.client.server.is_slow = is_slow
-    fall_behind(node, call)
-    is_at_own_limit = call.client.server.unsent_bytes > backlogs.PAUSE_SHARE * UNSENT_LIMIT_BYTES
-    assert is_at_own_limit != is_slow
+    create_watches(call, 1)
+    call.link.large_reads.buffers.add(SHARE_BYTES)
+    node.write(1)
+    while node.step():
+        await next_iteration()
+    assert take_events_by_watch(call) == {0: []}
+
+    call.link.large_reads.buffers.add(-SHARE_BYTES)
+    await run_stall_checks(call.client, node.step)
+    assert take_events_by_watch(call) == {0: node.events}
 
 
 async def test_canceled_watch_does_not_restart():
@@ -216,16 +235,17 @@ def fall_behind(node, *calls):
 
 
 async def run_stall_checks(client, before_each):
-    for _ in range(4 * limits.MAX_UNREAD_CHECKS):
+    for _ in range(2 * int(limits.SLOW_READER_TIMEOUT_S)):
         before_each()
-        client.server.refresh_rate_limits()
+        client.server.check_unread_streams()
         await next_iteration()
 
 
 async def test_paused_call_is_reset_once_its_client_stops_reading(monkeypatch):
-    monkeypatch.setattr(stream, "STALL_CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr(stream, "RESTART_INTERVAL_S", 0)
     (call,) = open_calls(1)
-    fall_behind(NodeModel(call.link, random.Random(1)), call)
+    node = NodeModel(call.link, random.Random(1))
+    fall_behind(node, call)
     client = call.client
     other_call = copy.copy(call)
     other_call.stream_id = client.request(headers=HEADERS, end=False)
@@ -236,6 +256,7 @@ async def test_paused_call_is_reset_once_its_client_stops_reading(monkeypatch):
     def read_one_byte():
         client.h2.increment_flow_control_window(1, call.stream_id)
         client.step()
+        node.step()
 
     await run_stall_checks(client, read_one_byte)
     assert client.resets() == {}
@@ -244,7 +265,7 @@ async def test_paused_call_is_reset_once_its_client_stops_reading(monkeypatch):
 
 
 async def test_call_that_waits_behind_another_is_reset_only_if_the_client_reads_neither(monkeypatch):
-    monkeypatch.setattr(stream, "STALL_CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr(stream, "RESTART_INTERVAL_S", 0)
     (call,) = open_calls(1)
     client = call.client
     other_call = copy.copy(call)
@@ -261,6 +282,7 @@ async def test_call_that_waits_behind_another_is_reset_only_if_the_client_reads_
         client.server.window = size
         client.server.resume()
         client.step()
+        node.step()
 
     await run_stall_checks(client, lambda: read_from_connection(1))
     assert client.resets() == {}
@@ -269,7 +291,7 @@ async def test_call_that_waits_behind_another_is_reset_only_if_the_client_reads_
 
 
 async def test_paused_watches_restart_when_another_client_has_left(monkeypatch):
-    monkeypatch.setattr(stream, "STALL_CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr(stream, "RESTART_INTERVAL_S", 0)
     leaving_call, call = open_calls(2)
     node = NodeModel(call.link, random.Random(1))
     fall_behind(node, leaving_call, call)
