@@ -4,7 +4,7 @@ A full collection visits every tracked object, which pauses a node with three mi
 almost nothing, because the code creates very few reference cycles. The node therefore avoids most of that work:
 
 - Records are plain tuples of plain values, which the collector stops tracking (`record.py`).
-- Collection is disabled while a state is built and while entries are applied (`gc_paused`).
+- Collection is disabled while a state is built and while entries are applied.
 - Loaded objects, and objects that have survived two collections, are excluded from later ones (`launch/process.py`).
 - Request handling must not create reference cycles. A cycle is freed only by a collection, and leaks permanently if it
   has been excluded.
@@ -22,10 +22,7 @@ V = TypeVar("V")
 
 
 class gc_paused(ContextDecorator):  # noqa: N801 -- named like `contextlib.suppress`
-    """Disable garbage collection in a block that creates almost no cyclic garbage. Also usable as a decorator.
-
-    It surrounds the apply of every entry, where a generator with `contextmanager` would cost twice as much.
-    """
+    """Disable garbage collection in a block that creates almost no cyclic garbage. Also usable as a decorator."""
 
     def __init__(self) -> None:
         self._previous_states: list[bool] = []

@@ -144,7 +144,8 @@ def check(request: Any, is_internal: bool = False) -> Request:
 
     On the internal port, a client ID needs no serial. The etcd process names its client's connection with it.
     """
-    if type(request) is not tuple or len(request) < 3:
+    field_count = len(request) if type(request) is tuple else 0
+    if field_count < 3:
         raise InvalidArgument("a request must be an array that starts with version, op and request ID")
     # An error names the type of a wrong value, not the value: the repr of a deeply nested one raises RecursionError.
     if type(request[0]) is not int or request[0] != VERSION:
@@ -159,15 +160,16 @@ def check(request: Any, is_internal: bool = False) -> Request:
         quoted_op = ascii(op[:60]) if type(op) is str else "that is not a string"
         raise ProtocolVersion(f"unknown operation {quoted_op}")
 
-    if len(request) < ARGS:
-        request += (None,) * (ARGS - len(request))
+    if field_count < ARGS:
+        request += (None,) * (ARGS - field_count)
+        field_count = ARGS
     _check_header(request, is_internal)
     if declaration.is_repeatable and request[SERIAL] is not None:
         # Drop the serial: deduplication could return another write's result, and would store a result needlessly.
         request = (*request[:CLIENT_ID], None, None, None, *request[ARGS:])
 
     max_arguments = declaration.max_arguments
-    argument_count = len(request) - ARGS
+    argument_count = field_count - ARGS
     if argument_count != max_arguments:
         if not declaration.min_arguments <= argument_count <= max_arguments:
             raise InvalidArgument(

@@ -623,7 +623,7 @@ def _build_entries(raw_entries: WireArray) -> tuple[Entry, ...]:
 
 
 _BUILDERS_FOR_NESTED_FIELDS: dict[type, Callable[..., Message]] = {
-    Committed: lambda entries, *rest: Committed(_build_entries(entries), *rest),
+    Committed: lambda entries, *rest: codec.new_tuple(Committed, (tuple(map(_build_entry, entries)), *rest)),
     LogChunk: lambda first, entries: LogChunk(first, _build_entries(entries)),
     Write: lambda seq, truncate_from, entries, hard_state: Write(
         seq, truncate_from, _build_entries(entries), None if hard_state is None else HardState(*hard_state)

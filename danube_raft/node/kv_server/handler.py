@@ -15,13 +15,13 @@ Invariants:
 
 from __future__ import annotations
 
+import gc
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import DanubeRaftError, InvalidArgument, ProtocolVersion, Unauthenticated
-from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.kv.key_sizes import total_history_bytes
 from danube_raft.kv.machine import Machine
 from danube_raft.node.boot import Boot
@@ -49,8 +49,8 @@ from danube_raft.node.kv_server.catch_up import CatchUp
 from danube_raft.node.kv_server.cleanup.deletes import DeletePacer
 from danube_raft.node.kv_server.cleanup.housekeeping import Housekeeping
 from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
-from danube_raft.node.kv_server.clients.access import Access
-from danube_raft.node.kv_server.clients.body_splitter import BodySplitter
+from danube_raft.node.kv_server.clients.access import UNKNOWN_USER, Access
+from danube_raft.node.kv_server.clients.body_splitter import BodySplitter, Undecodable
 from danube_raft.node.kv_server.clients.dropped_replies import DroppedReplies
 from danube_raft.node.kv_server.clients.intake import MIN_LARGE_BODY_BYTES, Intake
 from danube_raft.node.kv_server.clients.request_log import RequestLog
@@ -143,6 +143,8 @@ class KvServer(Handler):
         self._auth_guard = None if auth_marker is None else AuthGuard(replica, auth_marker)
         services_by_stage = sorted(self._services, key=lambda service: service.stage)
         replica.timers.update(dict.fromkeys(services_by_stage, NEVER))
+        self._timers = replica.timers.items()
+        self._timer_times = replica.timers.values()
 
         routes = build_routes(replica, self._services)
         self._request_handlers = {route.operation: route.handler for route in routes}
@@ -249,7 +251,7 @@ class KvServer(Handler):
                 if self._postponed_messages:
                     # Preserve the order of each client's requests.
                     self._postponed_messages.append(message)
-                elif self._intake.waiting_counts or len(message.body) >= MIN_LARGE_BODY_BYTES:
+                elif edge == CLIENTS and (self._intake.waiting_counts or len(message.body) >= MIN_LARGE_BODY_BYTES):
                     self._intake.receive(message, now)
                 else:
                     self._on_client_message(message, now)
@@ -275,23 +277,25 @@ class KvServer(Handler):
                 self._intake.receive(message, now)
 
         replica = self.replica
-        wake_time_by_service = replica.timers
-        if min(wake_time_by_service.values()) <= now:
-            for service, wake_at in wake_time_by_service.items():
+        if replica.next_tick_at <= now:
+            for service, wake_at in self._timers:
                 if wake_at <= now:
-                    wake_time_by_service[service] = NEVER
+                    replica.timers[service] = NEVER
                     service.tick(now)
+            replica.next_tick_at = min(self._timer_times)
 
-        can_piggyback = len(self.outbox) > 0
-        if self._applied_index_reporter.should_report(can_piggyback, now):
-            replica.send(local.Applied(replica.machine.applied_index, replica.machine.feature_level))
+        reporter = self._applied_index_reporter
+        if reporter.deadline != NEVER and reporter.should_report(bool(self.outbox), now):
+            applied = new_tuple(local.Applied, (replica.machine.applied_index, replica.machine.feature_level))
+            self.outbox.append((CONSENSUS, applied))
         if replica.slow_log.log_rate_limiter.due_at <= now:
             replica.slow_log.log_rate_limiter.tick(now)
         if replica.replies.usage is not None:
             self._usage_service.finish_iteration(now)
 
         can_respond = self._auth_guard is None or self._auth_guard.can_respond()
-        replica.replies.flush(self.outbox if can_respond else [])
+        if replica.replies.unsent_by_envelope:
+            replica.replies.flush(self.outbox if can_respond else [])
 
         replica.iterations += 1
         replica.apply_ms = 0
@@ -304,7 +308,7 @@ class KvServer(Handler):
         return min(
             self._applied_index_reporter.deadline,
             self.replica.slow_log.log_rate_limiter.due_at,
-            *self.replica.timers.values(),
+            self.replica.next_tick_at,
         )
 
     def can_exit(self, now: int) -> bool:
@@ -342,24 +346,22 @@ class KvServer(Handler):
         return self.reads.heartbeats.is_open(envelope[0], request_id)
 
     def _on_client_message(self, message: FromClient, now: int) -> None:
-        envelope, body, key, socket_fd, is_req_socket, host = message
-        if len(envelope) > 2:
-            key = self.access.resolve_sender(envelope, key)
-        sender = self.access.identify_for_audit(message, key)
-        needs_authentication = self.access.has_cluster_key or key != ""
-        user = self.access.find_user(key)
+        envelope, body, _, socket_fd, is_req_socket, host = message
         is_internal = envelope[0].startswith(INTERNAL_IDENTITY_PREFIX)
+        key, sender = self.access.identify(message, is_internal)
+        user = self.access.find_user(key)
 
         requests, undecodable = self._body_splitter.split(body)
+        request_count = len(requests)
         replica = self.replica
-        replica.requests += len(requests)
-        replica.iteration_requests += len(requests)
+        replica.requests += request_count
+        replica.iteration_requests += request_count
         replica.received_bytes += len(body)
 
         usage_collector = replica.replies.usage
         for raw_request, size in requests:
             try:
-                if needs_authentication:
+                if user is UNKNOWN_USER:
                     self.access.authenticate(key)
                 fields = (check if size <= MAX_TXN_OPERATIONS else self._check_large)(raw_request, is_internal)
                 if fields[OP] not in self._request_handlers:
@@ -409,10 +411,14 @@ class KvServer(Handler):
                     self._memory_waiters.add(request)
 
         if undecodable:
-            replica.counters["client_bodies_malformed"] += 1
-            for request_id, reason in undecodable:
-                malformed_request_error = InvalidArgument(f"the request {reason}; see docs/reference/protocol.md")
-                replica.replies.add_error(envelope, request_id, replica.machine.revision, malformed_request_error)
+            self._reject_undecodable(envelope, undecodable)
+
+    def _reject_undecodable(self, envelope: Envelope, parts: list[Undecodable]) -> None:
+        replica = self.replica
+        replica.counters["client_bodies_malformed"] += 1
+        for request_id, reason in parts:
+            error = InvalidArgument(f"the request {reason}; see docs/reference/protocol.md")
+            replica.replies.add_error(envelope, request_id, replica.machine.revision, error)
 
     def _reject_unparsed_request(
         self, message: FromClient, key: str, raw_request: Any, size: int, error: DanubeRaftError
@@ -470,8 +476,10 @@ class KvServer(Handler):
         window.fair_bytes_per_s = message.fair_bytes_per_s
 
         applied_bytes = 0
-        # A garbage collection in the middle of a large delete would be slow.
-        with gc_paused():
+        # A garbage collection in the middle of a large delete would be slow. `gc_paused` costs too much here.
+        was_gc_enabled = gc.isenabled()
+        gc.disable()
+        try:
             for entry in message.entries:
                 if entry.index <= self._snapshot_index:
                     continue
@@ -488,6 +496,9 @@ class KvServer(Handler):
                     raise
                 applied_bytes += entry_bytes(entry)
                 self._report_progress()
+        finally:
+            if was_gc_enabled:
+                gc.enable()
 
         replica.applied_bytes += applied_bytes
         self._applied_index_reporter.record_applied(applied_bytes, now)
@@ -623,12 +634,10 @@ class AppliedIndexReporter:
             self.deadline = now + APPLIED_INDEX_REPORT_DELAY_MS
 
     def should_report(self, can_piggyback: bool, now: int) -> bool:
-        """Whether to report now.
+        """Whether to report now, given that there is a `deadline`.
 
         `can_piggyback` is true if another message is being sent anyway, usually to consensus.
         """
-        if self.deadline == NEVER:
-            return False
         is_due = self._unreported_bytes >= self._max_unreported_bytes or now >= self.deadline
         if not (is_due or can_piggyback):
             return False

@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from enum import IntEnum, auto
 from typing import Any
 
-from danube_raft.config import Config
+from danube_raft.config import NEVER, Config
 from danube_raft.errors import DanubeRaftError
 from danube_raft.kv.machine import Machine
 from danube_raft.node.boot import Identity
@@ -55,16 +55,18 @@ class Service:
 
     def wake(self, wake_at: int = 0) -> None:
         """Schedule `tick` for time `wake_at` or earlier. The default is the current event-loop iteration."""
-        timers = self._replica.timers
-        if wake_at < timers[self]:  # noqa: PLR1730 -- avoids the cost of calling min()
-            timers[self] = wake_at
+        replica = self._replica
+        if wake_at < replica.timers[self]:
+            replica.timers[self] = wake_at
+            if wake_at < replica.next_tick_at:  # noqa: PLR1730 -- avoids the cost of calling min()
+                replica.next_tick_at = wake_at
 
     def subscribe_to_applied_entries(self, enabled: bool = True) -> None:
         """Enable or disable calls to `entry_applied` for subsequent entries."""
         if enabled:
             self._replica.listeners[self] = None
-        else:
-            self._replica.listeners.pop(self, None)
+        elif self in self._replica.listeners:
+            del self._replica.listeners[self]
 
     def start(self, now: int) -> None:
         """Called when the process starts. May raise DiskFailed."""
@@ -137,6 +139,8 @@ class Replica:
         """The bytes from all clients since the process started."""
         self.timers: dict[Service, int] = {}
         """Time of each service's next `tick`, in monotonic ms. Services run in the order of this dict."""
+        self.next_tick_at = NEVER
+        """No time in `timers` is earlier."""
         self.listeners: dict[Service, None] = {}
         """The listening services, as an ordered set."""
         self.authorize: Callable[[ClientRequest], None] = lambda _: None

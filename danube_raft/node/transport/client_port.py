@@ -102,13 +102,14 @@ def read_frames(socket: zmq.Socket[bytes], max_frames: int, *, has_cluster_key: 
     public_key = str(frame.get("User-Id")) if has_cluster_key else ""
 
     envelope: list[bytes] = []
-    while frame.more:
-        if len(envelope) < max_frames:
-            envelope.append(frame.bytes)
+    for _ in range(max_frames):
+        if not frame.more:
+            return envelope, public_key, frame
+        envelope.append(frame.bytes)
         frame = socket.recv(zmq.NOBLOCK, copy=False)
-    if len(envelope) >= max_frames:
-        return None, public_key, frame
-    return envelope, public_key, frame
+    while frame.more:
+        frame = socket.recv(zmq.NOBLOCK, copy=False)
+    return None, public_key, frame
 
 
 def _is_from_req_socket(frame: zmq.Frame) -> bool:
@@ -233,13 +234,13 @@ class _RequestRouter(ABC):
 
         envelope, public_key, last_frame = received_frames
         # An envelope of several frames must end with an empty frame, and no sender may choose an internal identity.
-        if not envelope or (len(envelope) > 1 and envelope[-1]) or envelope[0].startswith(INTERNAL_IDENTITY_PREFIX):
+        if not envelope or (envelope[1:] and envelope[-1]) or envelope[0].startswith(INTERNAL_IDENTITY_PREFIX):
             self._counters["client_frames_refused"] += 1
             return ()
 
         envelope[0] = self._identity_prefix + envelope[0]
         key = public_key or self._local_client_key
-        is_req_socket = len(envelope) > 1 and _is_from_req_socket(last_frame)
+        is_req_socket = not self._identity_prefix and len(envelope) > 1 and _is_from_req_socket(last_frame)
         host = _read_peer_host(last_frame) if self._tcp_endpoint else UNIX_PEER_HOST
         descriptor = last_frame.get(_SOURCE_FD_OPTION)
         credential = public_key or host
@@ -280,7 +281,7 @@ class _RequestRouter(ABC):
             dropped.setdefault(identity, []).append(message)
             self._counters["client_replies_dropped"] += 1
 
-        return list(send_failures.values())
+        return list(send_failures.values()) if send_failures else []
 
     def _is_still_missing(self, path: Path) -> bool:
         """Whether the file was missing at the previous call too. The delay lets a running `rm -r` finish."""

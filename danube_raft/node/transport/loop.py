@@ -152,14 +152,15 @@ class Loop:
         self._finish_iteration(now)
 
         while not self._can_exit and not self._handler.done:
-            wake_at = min(self._handler.next_timer(), self._next_progress_report_at)
+            next_timer_at = self._handler.next_timer()
             poll_started_at = self._clock()
             if poll_started_at - now > PAUSE_THRESHOLD_MS:
                 # The handler ran a long operation, during which it may have used sockets.
                 self._edges_to_recheck.update(self._sockets)
                 self._resume_if_paused(poll_started_at - now)
 
-            timeout_ms = 0 if self._has_send_failures else min(max(wake_at - poll_started_at, 0), MAX_POLL_TIMEOUT_MS)
+            wake_at = min(next_timer_at, self._next_progress_report_at, poll_started_at + MAX_POLL_TIMEOUT_MS)
+            timeout_ms = 0 if self._has_send_failures or wake_at < poll_started_at else wake_at - poll_started_at
             ready_edges = self._wait_for_ready_edges(poller, timeout_ms)
             previous_now = now
             now = self._clock()
@@ -197,10 +198,10 @@ class Loop:
             self._mute_edge(poller, muted_edge)
 
         ready_edges = []
-        while self._edges_to_recheck:
-            edge = self._edges_to_recheck.pop()
+        for edge in self._edges_to_recheck:
             if edge != muted_edge and zmq.zmq_poll(self._sockets[edge], 0):
-                ready_edges.append(edge)
+                ready_edges.append(edge)  # noqa: PERF401 -- faster for few edges
+        self._edges_to_recheck = set()
         for descriptor, _ in poller.poll(0 if ready_edges else timeout_ms / 1000):
             if descriptor in self._stop_fds:
                 self._stopping = True
@@ -249,7 +250,7 @@ class Loop:
         had_further_frames = False
         for edge in edges:
             receive = self._receive_from_supervisor if edge == SUPERVISOR else self._handler.receive
-            started_at = self._clock()
+            started_at = now if edge == edges[0] else self._clock()
             messages = self._endpoints[edge].receive()
             if messages is None:
                 continue
@@ -322,11 +323,14 @@ class Loop:
         handler = self._handler
         messages_by_edge: dict[str, list[Any]] = {}
         for edge, message in handler.outbox:
-            messages_by_edge.setdefault(edge, []).append(message)
+            if edge in messages_by_edge:
+                messages_by_edge[edge].append(message)
+            else:
+                messages_by_edge[edge] = [message]
         handler.outbox.clear()
-        for edge, messages in messages_by_edge.items():
+        for edge in messages_by_edge:  # noqa: PLC0206 -- faster for few edges
             self._edges_to_recheck.add(edge)
-            for send_failure in self._endpoints[edge].send(messages):
+            for send_failure in self._endpoints[edge].send(messages_by_edge[edge]):
                 handler.receive(edge, send_failure, now)
                 # The handler reacts to the failure in the next iteration, which starts immediately.
                 self._has_send_failures = True

@@ -7,7 +7,7 @@ import pytest
 from danube_raft.node.handler import CLIENTS, FromClient
 from danube_raft.node.kv_server.clients import intake
 from danube_raft.wire.client import REPLY_REQUEST_ID, pack_request, unpack_replies
-from tests.support.stepped.authenticated_kv import AuthenticatedKv
+from tests.support.stepped.authenticated_kv import ADMIN, AuthenticatedKv
 
 HEAVY_IDS = range(100, 120)
 LARGE_BYTES = intake.MIN_LARGE_BODY_BYTES
@@ -84,7 +84,7 @@ def test_full_queue_serves_bodies_on_arrival_and_rejects_none(node, monkeypatch)
 
 def test_unknown_keys_do_not_share_the_turn_of_the_admin(node):
     node.keys["removed"] = "r" * 40
-    node.keys["admin"] = node.kv.replica.identity.key
+    node.keys["admin"] = ADMIN
     for request_id in HEAVY_IDS:
         send(node, "removed", request_id, request_id)
     send(node, "admin", 1, 1)

@@ -6,6 +6,7 @@ from danube_raft.errors import NoSpace, Overloaded, Timeout
 from danube_raft.node.handler import CLIENTS, INTERNAL_CLIENTS, INTERNAL_IDENTITY_PREFIX, Credentials, pack_caller
 from danube_raft.wire import local
 from danube_raft.wire.client import STATUS_OK, unpack_replies
+from tests.support.kv.payloads import payload
 from tests.support.stepped.stepped_kv import NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch
 
 CALLER = pack_caller(Credentials(has_open_access=True).pack(), b"10.0.0.1")
@@ -55,6 +56,18 @@ def test_parked_internal_polls_count_as_watches(node):
     assert node.kv.watches.memory.total_bytes > 0
     node.advance(200)
     assert node.kv.watches.memory.total_bytes == 0
+
+
+@pytest.mark.parametrize(("client_id", "position"), [(2, 2), (3, 20)])
+def test_only_a_release_passes_the_queued_writes_of_its_user(node, client_id, position):
+    superuser = PORT[0], pack_caller(Credentials(False, name=b"root").pack()), b""
+    node.commit(batch(node.machine.applied_index + 1, payload("user_set", "root", (), (), True)))
+    for number in range(20):
+        node.send("put", number, "/k", bytes(100_000), envelope=superuser, client_id=1)
+    node.send_and_run("delete", 100, "/lock", envelope=superuser, client_id=client_id)
+    for _ in range(20):
+        commit_proposals(node)
+    assert list_statuses(node).index((100, STATUS_OK)) == position
 
 
 def send_beyond_memory_window(node, count, **header):

@@ -5,7 +5,7 @@ import pytest
 from danube_raft.config import load
 from danube_raft.errors import PermissionDenied, Unauthenticated
 from danube_raft.kv.users import LOGIN_CREDENTIAL_PREFIX, key_of_user, password_credential_id
-from danube_raft.node.handler import NEW_WATCH, RESUMED_WATCH, SUPERUSER, Credentials, pack_caller
+from danube_raft.node.handler import NEW_WATCH, RESUMED_WATCH, SUPERUSER, Credentials, FromClient, pack_caller
 from danube_raft.node.kv_server.clients.access import NO_CREDENTIALS_PLACEHOLDER_KEY
 from danube_raft.node.kv_server.clients.tokens import Tokens
 from danube_raft.wire.commands import ANONYMOUS
@@ -32,7 +32,8 @@ def root_account(node):
 
 def resolve_sender(node, credentials, key=None):
     envelope = ENVELOPE[0], pack_caller(credentials.pack()), b""
-    return node.kv.access.resolve_sender(envelope, node.kv.replica.identity.key if key is None else key)
+    message = FromClient(envelope, b"", node.kv.replica.identity.key if key is None else key)
+    return node.kv.access.identify(message, is_internal=True)[0]
 
 
 def test_token_overrides_certificate_once_auth_is_enabled(node):

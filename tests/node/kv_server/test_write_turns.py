@@ -76,7 +76,9 @@ class Cluster:
             queue.work_window.record_busy_time(self.now, ended_at)
             if origin == node and (batch := queue.pop_applied(seq, self.now)):
                 batch.apply_ns = duration_ns
-                queue.record_latencies([batch], committed_at, ended_at, len(self.queues))
+                queue.record_latencies([batch], committed_at, ended_at)
+                if batch.work:
+                    queue.record_work(batch, ended_at, len(self.queues))
                 for _, request in batch.list_requests():
                     self._complete(request, ended_at)
 

@@ -20,6 +20,8 @@ returns NoLeader in place of an authentication or permission error, so that the 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
+from typing import Final, NamedTuple
 
 from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unauthenticated
 from danube_raft.kv.lease_access import LeaseAccess
@@ -68,6 +70,9 @@ NO_ACCESS_USER = User()
 MEMBER_CREDENTIAL = UserCredential("", "", EffectivePermissions())
 NO_CREDENTIALS_PLACEHOLDER_KEY = "~none"
 """Placeholder key for an etcd client that must present credentials but has not. It belongs to no user."""
+UNKNOWN_USER: Final = "\0unknown"
+"""All keys that belong to nobody count as this user. Compare it by identity."""
+MAX_CACHED_CALLERS: Final = 1_000
 _UNAUTHENTICATED_MESSAGES = {
     None: (
         "unknown access key: it was removed or belongs to another cluster, or the name in the certificate matches no "
@@ -79,6 +84,25 @@ _UNAUTHENTICATED_MESSAGES = {
     ),
     INVALID_TOKEN: "invalid token: it has expired, the user was removed or the password has changed",
 }
+
+
+class _Caller(NamedTuple):
+    """What the second frame of an envelope claims."""
+
+    packed_credentials: bytes
+    credentials: Credentials
+    host: str
+
+
+def _parse_caller(frame: bytes) -> _Caller:
+    packed_credentials, host = unpack_caller((b"", frame, b""))
+    host_text = host.decode(errors="replace") or UNIX_PEER_HOST
+    return _Caller(packed_credentials, Credentials.unpack(packed_credentials), host_text)
+
+
+_parse_internal_caller: Final = lru_cache(MAX_CACHED_CALLERS)(_parse_caller)
+"""Only for the internal port, because a client can make an envelope as large as a frame."""
+_pack_sender: Final = lru_cache(MAX_CACHED_CALLERS)(pack_sender)
 
 
 class Access(Service):
@@ -97,21 +121,33 @@ class Access(Service):
 
     # ---------------------------------------------------------------- authentication
 
-    def resolve_sender(self, envelope: Envelope, key: str) -> str:
-        """Return the public key whose permissions apply to a message.
+    def identify(self, message: FromClient, is_internal: bool) -> tuple[str, bytes]:
+        """Return the public key whose permissions apply to a message, and the sender that the audit records name.
 
-        The etcd process connects with this node's key and forwards its client's credentials in the envelope.
+        The sender follows an envelope only on the internal port, so that not even an admin can write under another name
+        or host.
         """
+        key = message.public_key
+        audited_key = key
+        host = message.host
+        if len(message.envelope) > 2:
+            caller = (_parse_internal_caller if is_internal else _parse_caller)(message.envelope[1])
+            key = self._resolve_caller(caller, key)
+            if is_internal:
+                audited_key = key
+                host = caller.host
+        return key, _pack_sender("" if audited_key in ("", ANONYMOUS) else self._name_for_audit(audited_key), host)
+
+    def _resolve_caller(self, caller: _Caller, key: str) -> str:
+        """The etcd process connects with this node's key, and forwards its client's credentials in the envelope."""
         is_trusted_proxy = not self.has_cluster_key or key == self._replica.identity.key
-        if not is_trusted_proxy:
-            return key
-        packed_caller, _ = unpack_caller(envelope)
-        if not packed_caller:
+        packed_caller = caller.packed_credentials
+        if not is_trusted_proxy or not packed_caller:
             return key
         if packed_caller == SUPERUSER:
             return next(iter(self._admin_keys), key)
 
-        allows_anonymous, token, certificate_name, watch_kind = Credentials.unpack(packed_caller)
+        allows_anonymous, token, certificate_name, watch_kind = caller.credentials
         users = self._replica.machine.users
         is_auth_enabled = users.accounts.is_enabled
         if allows_anonymous and not is_auth_enabled:
@@ -124,19 +160,7 @@ class Access(Service):
             return key_of_user(certificate_name.decode(errors="replace"))
         return NO_CREDENTIALS_PLACEHOLDER_KEY
 
-    def identify_for_audit(self, message: FromClient, key: str) -> bytes:
-        """Return the sender that the audit records name. `key` is the result of `resolve_sender`.
-
-        An envelope counts only on the internal port, so that not even an admin can write under another name or host.
-        """
-        envelope = message.envelope
-        host = message.host
-        if len(envelope) > 2 and envelope[0].startswith(INTERNAL_IDENTITY_PREFIX):
-            _, caller_host = unpack_caller(envelope)
-            host = caller_host.decode(errors="replace") or UNIX_PEER_HOST
-        else:
-            key = message.public_key
-
+    def _name_for_audit(self, key: str) -> str:
         name = self.display_name(key)
         if name in ("admin", "node"):
             # The parentheses distinguish the cluster's admin and members from users with these names.
@@ -146,10 +170,10 @@ class Access(Service):
         elif name.startswith(("(", "\\")):
             # The etcd API allows any text as a user name.
             name = f"\\{name}"
-        return pack_sender(name, host)
+        return name
 
     def check_token_of_new_watch(self, request: ClientRequest) -> None:
-        """Raise Unauthenticated if the token has expired, which `resolve_sender` ignores for watches."""
+        """Raise Unauthenticated if the token has expired, which `identify` ignores for watches."""
         if request.key.startswith(LOGIN_CREDENTIAL_PREFIX):
             packed_caller, _ = unpack_caller(request.envelope)
             credentials = Credentials.unpack(packed_caller)
@@ -158,7 +182,7 @@ class Access(Service):
                 self.authenticate(self.tokens.verify(credentials.token, machine.users, machine.feature_level))
 
     def identify_sender(self, envelope: Envelope, key: str, peer_host: str, peer_port: int = 0) -> Sender:
-        """Name the sender of a message, even if it failed to authenticate. `key` is the result of `resolve_sender`."""
+        """Name the sender of a message, even if it failed to authenticate. `key` is the result of `identify`."""
         if not envelope[0].startswith(INTERNAL_IDENTITY_PREFIX):
             return Sender(peer_host, peer_port, self.display_name(key), is_etcd=False)
         packed_caller, host = unpack_caller(envelope)
@@ -188,7 +212,7 @@ class Access(Service):
         return user if key_owner in ("", user) else f"{user} ({key_owner})"
 
     def can_forward_client_host(self, key: str) -> bool:
-        """Whether to trust the client host in an envelope. `key` is the result of `resolve_sender`.
+        """Whether to trust the client host in an envelope. `key` is the result of `identify`.
 
         Users are not trusted, because they could attribute their load to another host.
         """
@@ -199,19 +223,22 @@ class Access(Service):
         """Return the owner of a public key, or None if the key is unknown to this node."""
         if key in self._admin_keys or not (key or self.has_cluster_key):
             return ADMIN_CREDENTIAL
-        if key_owner := self._replica.machine.users.by_key.get(key):
-            return key_owner
+        owners_by_key = self._replica.machine.users.by_key
+        if key in owners_by_key:
+            return owners_by_key[key]
         return MEMBER_CREDENTIAL if self._is_member(key) else None
 
     def find_user(self, key: str) -> str | None:
         """Return the `ClientRequest.user` of a key, or None if its connection counts as the user.
 
-        All unknown keys count as one user.
+        For `UNKNOWN_USER`, and for no other result, `authenticate` raises an error.
         """
-        if key in ("", ANONYMOUS):
+        if not key and not self.has_cluster_key:
             return None
         key_owner = self.find_key_owner(key)
-        return NO_CREDENTIALS_PLACEHOLDER_KEY if key_owner is None else key_owner.user
+        if key_owner is None:
+            return UNKNOWN_USER
+        return None if key == ANONYMOUS else key_owner.user
 
     def find_keys_of_same_user(self, key: str) -> Sequence[str]:
         """Return all credentials of the user who owns `key`, or none if no user owns it."""
@@ -285,7 +312,9 @@ class Access(Service):
 
     def check(self, request: ClientRequest) -> None:
         """Raise Unauthenticated or PermissionDenied unless the current state permits the request."""
-        key_owner = self.authenticate(request.key)
+        key_owner = self.find_key_owner(request.key) or self.authenticate(request.key)
+        if key_owner.permissions.admin:
+            return
         fields = request.fields
         op = parse_operation(fields)
         op_name = fields[OP]
@@ -324,7 +353,7 @@ class Access(Service):
     def build_command(self, request: ClientRequest) -> Command:
         """Build the command for a write. It omits the access key for the cluster's admin."""
         feature_level = self._replica.machine.feature_level
-        if self.authenticate(request.key) is ADMIN_CREDENTIAL:
+        if request.key in self._admin_keys or not request.key:
             return to_command(request.fields, feature_level)
         return to_authenticated_command(request.fields, request.key, feature_level)
 

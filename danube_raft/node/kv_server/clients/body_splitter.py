@@ -65,11 +65,12 @@ class BodySplitter:
         unpacker = self._unpacker
         requests: list[SizedRequest] = []
         body_offset = unpacker.tell()
+        body_bytes = len(body)
         request_end = 0
 
         try:
             unpacker.feed(body)
-            while request_end < len(body):
+            while request_end < body_bytes:
                 request = unpacker.unpack()
                 request_start = request_end
                 request_end = unpacker.tell() - body_offset

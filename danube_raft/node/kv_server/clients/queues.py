@@ -179,20 +179,21 @@ class PendingRequests(Generic[K]):
         self._last_waiter_id = 0
 
     def __len__(self) -> int:
-        return len(self._requests)
+        return self.waiting_commands
 
     def waiters(self) -> list[ClientRequest]:
         return [request for _, request in self._requests.values()]
 
     def add(self, key: K, request: ClientRequest) -> None:
         """Add a request. Raises Overloaded."""
-        self._limit.check(request)
+        if not request.is_exempt:
+            self._limit.check(request)
         self.waiting_commands += 1
         self.waiting_bytes += request.size
 
         self._last_waiter_id += 1
         self._requests[self._last_waiter_id] = (key, request)
-        if len(self._deadline_heap) > 2 * len(self._requests) + DEADLINE_HEAP_REBUILD_MARGIN:
+        if len(self._deadline_heap) > 2 * self.waiting_commands + DEADLINE_HEAP_REBUILD_MARGIN:
             self._deadline_heap = [(pending.deadline, waiter_id) for waiter_id, (_, pending) in self._requests.items()]
             heapq.heapify(self._deadline_heap)
         else:
@@ -214,7 +215,8 @@ class PendingRequests(Generic[K]):
         key, request = self._requests.pop(waiter_id)
         self.waiting_commands -= 1
         self.waiting_bytes -= request.size
-        self._limit.release(request)
+        if not request.is_exempt:
+            self._limit.release(request)
         return key, request
 
     def pop_overdue(self, now: int) -> list[tuple[K, ClientRequest]]:

@@ -27,7 +27,7 @@ from danube_raft.node.sender import DENIAL_SUMMARY_FORMAT, Sender
 from danube_raft.wire.client import CLIENT_ID, OP, SERIAL, STATUS_OK, ErrorResult, parse_operation
 from danube_raft.wire.cluster_operations import ChangeEtcdMembersOp, ChangeMembersOp, DigestOp
 from danube_raft.wire.codec import WireArray, as_named_tuple
-from danube_raft.wire.commands import SESSION, to_command
+from danube_raft.wire.commands import SESSION
 from danube_raft.wire.declarations import WRITE, AdminWrite, Operation
 from danube_raft.wire.key_operations import CompactOp, DeleteOp, DeletePrefixOp, PrefixDelete
 from danube_raft.wire.lease_operations import LeaseRevokeOp
@@ -97,7 +97,7 @@ class RequestLog(Service):
             return request._replace(logged_sender=LoggedSender(sender))
 
         machine = self._replica.machine
-        command = self._access.build_command(request) if request.key else to_command(fields)
+        command = self._access.build_command(request)
         serial_use = self._serial_uses.watch(machine, command[SESSION], serial)
         was_serial_used = machine.sessions.may_have_applied_request(command[SESSION], serial)
         lacked_permission = was_serial_used and not self._has_permission(request)

@@ -26,7 +26,7 @@ from danube_raft.node.kv_server.clients.serial_uses import SerialUse
 from danube_raft.node.kv_server.clients.usage import LARGE_MESSAGE_BYTES, RequestOrigin, Usage
 from danube_raft.node.sender import Sender
 from danube_raft.wire import codec
-from danube_raft.wire.client import REPLY_RESULT, STATUS_OK, VERSION, Request, parse_operation
+from danube_raft.wire.client import CLIENT_ID, REPLY_RESULT, STATUS_OK, VERSION, Request, parse_operation
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.commands import NO_SENDER
 from danube_raft.wire.declarations import OperationT
@@ -90,6 +90,11 @@ class ClientRequest(NamedTuple):
         return self.key or self.envelope[0]
 
     @property
+    def is_release(self) -> bool:
+        """Whether the etcd port has marked it as an unlock or a revocation, with an even client ID."""
+        return self.is_internal and (self.fields[CLIENT_ID] or 1) % 2 == 0
+
+    @property
     def is_from_etcd_port(self) -> bool:
         """Whether the envelope names a client of the etcd port. Any sender can forge this."""
         return any(unpack_caller(self.envelope))
@@ -116,6 +121,18 @@ def _is_backup_lease_conflict(envelope: Envelope, status: int) -> bool:
     return status == LeaseExists.code and is_from_superuser(envelope)
 
 
+def _split_into_bodies(replies: list[bytes]) -> list[list[bytes]]:
+    bodies: list[list[bytes]] = []
+    size = 0
+    for reply in replies:
+        size += len(reply)
+        if not bodies or size > BODY_FLUSH_THRESHOLD_BYTES:
+            bodies.append([])
+            size = len(reply)
+        bodies[-1].append(reply)
+    return bodies
+
+
 class Replies:
     """Collects the responses of one event-loop iteration, to send each connection as few messages as possible.
 
@@ -139,7 +156,7 @@ class Replies:
         """Set while usage statistics are being collected."""
         self.observe: Callable[[ClientRequest, int, int, WireArray], None] = lambda *_: None
         """Receives the request, status, revision and result, if the request has failed or has a `logged_sender`."""
-        self._unsent_replies_by_envelope: dict[Envelope, list[bytes]] = {}
+        self.unsent_by_envelope: dict[Envelope, list[bytes]] = {}
         self._pack = codec.packer()
 
     def add(
@@ -171,11 +188,10 @@ class Replies:
                 else:
                     usage.count_response(request.origin, request.arrived_at, len(reply), sample_weight, is_error)
 
-        unsent_replies = self._unsent_replies_by_envelope.get(envelope)
-        if unsent_replies is None:
-            self._unsent_replies_by_envelope[envelope] = [reply]
+        if envelope in self.unsent_by_envelope:
+            self.unsent_by_envelope[envelope].append(reply)
         else:
-            unsent_replies.append(reply)
+            self.unsent_by_envelope[envelope] = [reply]
 
     def add_frame(self, envelope: Envelope, request_id: int, revision: int, frame: bytes) -> None:
         """Add a watch frame. `frame` is the concatenation of its four encoded result fields."""
@@ -189,7 +205,7 @@ class Replies:
             if sample_weight or len(reply) >= LARGE_MESSAGE_BYTES:
                 usage.count_frame(envelope, request_id, len(reply), sample_weight, is_error=False)
 
-        self._unsent_replies_by_envelope.setdefault(envelope, []).append(reply)
+        self.unsent_by_envelope.setdefault(envelope, []).append(reply)
 
     def add_error(
         self,
@@ -203,24 +219,15 @@ class Replies:
 
     def flush(self, outbox: list[tuple[str, Any]]) -> None:
         """Move all responses to `outbox` as messages to clients."""
-        for envelope, replies in self._unsent_replies_by_envelope.items():
+        for envelope, replies in self.unsent_by_envelope.items():
             self.count += len(replies)
             edge = INTERNAL_CLIENTS if envelope[0].startswith(INTERNAL_IDENTITY_PREFIX) else CLIENTS
 
-            body_parts: list[bytes] = []
-            size = 0
-            for reply in replies:
-                if size + len(reply) > BODY_FLUSH_THRESHOLD_BYTES and body_parts:
-                    outbox.append((edge, (envelope, b"".join(body_parts))))
-                    self.sent_bytes += size
-                    body_parts = []
-                    size = 0
-                body_parts.append(reply)
-                size += len(reply)
-            if body_parts:
-                self.sent_bytes += size
-                outbox.append((edge, (envelope, b"".join(body_parts))))
-        self._unsent_replies_by_envelope.clear()
+            size = sum(map(len, replies))
+            self.sent_bytes += size
+            for body_parts in (replies,) if size <= BODY_FLUSH_THRESHOLD_BYTES else _split_into_bodies(replies):
+                outbox.append((edge, (envelope, b"".join(body_parts))))  # noqa: PERF401 -- faster for one body
+        self.unsent_by_envelope = {}
 
 
 STAGE_WAITING_FOR_LEADER = "waiting for a leader to accept the proposal"

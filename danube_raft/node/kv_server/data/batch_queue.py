@@ -16,7 +16,7 @@ Invariants:
   again only after its loss is certain. A timer sends a *loss check*, an empty batch that fences what was lost.
 - After a rejection or a change of term, only loss checks are sent until the affected batches are applied or fenced.
 - A user's writes are proposed in order of arrival, and users take turns (`write_turns.py`). Lease renewals pass the
-  queue, so that it does not expire their leases.
+  queue, so that it does not expire their leases. A user's releases on the etcd port take turns of their own.
 - Only an entry that was applied locally fences, because a snapshot does not record which batches were skipped.
 - A request gets exactly one response. At its deadline, that is `Uncertain` if it is in flight. A queued request is
   rejected and removed, at its deadline or when it cannot meet it any more.
@@ -27,9 +27,9 @@ Invariants:
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Container, Hashable, Iterator
-from itertools import chain, count
+from itertools import chain
 from operator import attrgetter
 
 from danube_raft.config import NEVER, Config
@@ -44,9 +44,10 @@ from danube_raft.node.kv_server.clients.requests import (
     SlowRequestLog,
 )
 from danube_raft.node.kv_server.data.batch import BYTES_PER_WORK, Batch, OnApplied, ResultWaiter
-from danube_raft.node.kv_server.data.proposal_window import ProposalWindow
+from danube_raft.node.kv_server.data.proposal_window import LIGHT_LOAD_BYTES, ProposalWindow
 from danube_raft.node.kv_server.data.work_window import WorkWindow
 from danube_raft.node.kv_server.data.write_turns import WriteTurns
+from danube_raft.wire.codec import new_tuple
 from danube_raft.wire.commands import EMPTY_BATCH, NAME, NO_SENDER, Command
 from danube_raft.wire.lease_operations import LeaseKeepAliveOp
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
@@ -63,6 +64,7 @@ FIRST_PROPOSED_POSITION = -(1 << 62)
 RENEWALS_POSITION = FIRST_PROPOSED_POSITION - 1
 
 _RENEWAL_OP_NAME = LeaseKeepAliveOp.declaration.name
+_RELEASES = "releases"
 _get_position = attrgetter("position")
 
 
@@ -103,14 +105,14 @@ class BatchQueue:
 
         self._expiries: list[tuple[int, int, Batch]] = []
         """Each batch that is queued or in flight, sorted by its `expiry`."""
-        self._expiry_numbers = count()
+        self._last_expiry_number = 0
 
         self.waiting_commands = 0
         self.waiting_bytes = 0
         self._limit = QueueLimit(config, "commands", self)
 
         self._latency_histogram = Histogram()
-        self._command_count_by_latency_ms: dict[int, int] = {}
+        self._command_count_by_latency_ms: defaultdict[int, int] = defaultdict(int)
         """Command counts by latency in ms, not yet added to `_latency_histogram`."""
         self.timed_out_command_count = 0
         """Number of client commands that could not be applied by their deadline."""
@@ -177,7 +179,9 @@ class BatchQueue:
         batch = self._open_batch
         may_wait = work or self.queued or self._open_batches_by_user or self.waiting_bytes + size > self.window.limit
         if may_wait:
-            batch = self._choose_batch(command, size, work, waiter.user if isinstance(waiter, ClientRequest) else user)
+            if isinstance(waiter, ClientRequest):
+                user = (waiter.user, _RELEASES) if waiter.is_release else waiter.user
+            batch = self._choose_batch(command, size, work, user)
             batch.work += work
         elif batch.size and batch.size + size > self.window.max_batch_bytes:
             batch = self._close_batch()
@@ -278,7 +282,7 @@ class BatchQueue:
             if must_wait and batch.arrived_at < now < self._shedding_until:
                 self._shed_late_requests(batch, now)
             if batch.commands:
-                if must_wait and not self.window.has_space(batch.deadline - now):
+                if must_wait and self.window.used and not self.window.has_space(batch.deadline - now):
                     break
                 if must_wait and batch.work and not self._can_start_work(batch, now):
                     break
@@ -290,7 +294,15 @@ class BatchQueue:
         return proposals
 
     def _queue_open_batches(self, now: int) -> None:
-        if self._open_batch.commands:
+        batch = self._open_batch
+        if not (self.queued or self._closed_batches or self._open_batches_by_user or batch.cost_by_user):
+            # A lone batch needs no turn. Its position of 0 keeps it before all later batches.
+            self._open_batch = Batch()
+            self._start_timers(batch, now)
+            self.queued.append(batch)
+            return
+
+        if batch.commands:
             self._close_batch()
         batches = self._closed_batches
         self._closed_batches = []
@@ -312,26 +324,30 @@ class BatchQueue:
     def _start_timers(self, batch: Batch, now: int) -> None:
         batch.arrived_at = now
         self._schedule_expiry(batch)
-        self._loss_check_at = min(self._loss_check_at, now + self._config.propose_retry_ms)
+        loss_check_at = now + self._config.propose_retry_ms
+        if loss_check_at < self._loss_check_at:  # noqa: PLR1730 -- avoids the cost of calling min()
+            self._loss_check_at = loss_check_at
 
     def _propose(self, batch: Batch, now: int) -> Propose:
         self.last_seq += 1
         self._in_flight[self.last_seq] = batch
-        if batch.position >= 0:
+        if batch.position > 0:
             self._turns.record_turn(batch, len(self.queued))
+        if batch.position >= 0:
             batch.position = FIRST_PROPOSED_POSITION + self.last_seq
         self.window.used += batch.size
         if batch.work:
             self._add_work_in_flight(batch, batch.work)
-            batch.load_work = 0 if batch.is_renewals else self.work_window.used
+            batch.load_work = self.work_window.used
         batch.proposed_at = now
         batch.load_bytes = self.window.used
         batch.timeout_ms = batch.deadline - batch.arrived_at
 
         payload = batch.pack()
-        has_large_writes = len(payload) >= MIN_IDENTIFIED_WRITE_BYTES * len(batch.commands)
+        is_large = batch.size >= MIN_IDENTIFIED_WRITE_BYTES
+        has_large_writes = is_large and len(payload) >= MIN_IDENTIFIED_WRITE_BYTES * len(batch.commands)
         write_ids = batch.list_write_ids() if has_large_writes else ()
-        return Propose(self.last_seq, payload, write_ids)
+        return new_tuple(Propose, (self.last_seq, payload, write_ids))
 
     def _add_work_in_flight(self, batch: Batch, work: int) -> None:
         if batch.is_renewals:
@@ -373,7 +389,7 @@ class BatchQueue:
         if batch is None:
             return
         has_deadline = batch.timeout_ms <= MAX_REQUEST_DURATION_MS
-        if has_deadline:
+        if has_deadline and batch.load_bytes >= LIGHT_LOAD_BYTES:
             oldest_batch = next(iter(self._in_flight.values()))
             self.window.measure(batch.load_bytes, oldest_batch.proposed_at, now, batch.timeout_ms, is_applied=False)
 
@@ -392,18 +408,15 @@ class BatchQueue:
         if seq >= self._awaited_seq:
             self._awaited_seq = 0
         in_flight = self._in_flight
-        while in_flight:
-            oldest_seq = next(iter(in_flight))
-            if oldest_seq >= seq:
-                break
+        batch = self._pop_in_flight(seq) if seq in in_flight else None
+        while in_flight and (oldest_seq := next(iter(in_flight))) < seq:
             self._requeue(self._pop_in_flight(oldest_seq))
-        if seq not in in_flight:
+        if batch is None:
             return None
 
-        batch = self._pop_in_flight(seq)
         self._release_batch(batch)
         has_deadline = batch.timeout_ms <= MAX_REQUEST_DURATION_MS
-        if has_deadline and not batch.is_renewals:
+        if has_deadline and not batch.is_renewals and batch.load_bytes >= LIGHT_LOAD_BYTES:
             self.window.measure(batch.load_bytes, batch.proposed_at, now, batch.timeout_ms, batch_bytes=batch.size)
         return batch
 
@@ -454,18 +467,18 @@ class BatchQueue:
         assert self.waiting_commands >= 0, "each command is counted once"
         assert self.waiting_bytes >= 0, "each command is counted once"
 
-    def record_latencies(self, batches: list[Batch], committed_at: int, now: int, member_count: int) -> None:
-        """Record the latency of applied batches, log their slow requests, and pause after their work."""
+    def record_work(self, batch: Batch, now: int, member_count: int) -> None:
+        """Adapt the work window to an applied batch that has work, and pause. Call it after `record_latencies`."""
+        if not batch.is_renewals:
+            self.work_window.measure(batch, self.window.disk_latency_ms)
+        self.work_window.start_pause(batch.apply_ns, member_count, now)
+
+    def record_latencies(self, batches: list[Batch], committed_at: int, now: int) -> None:
+        """Record the latency of applied batches, and log their slow requests."""
         for batch in batches:
             self.work_window.commit_latency_ms = committed_at - batch.proposed_at
-            if batch.load_work:
-                self.work_window.measure(batch, self.window.disk_latency_ms)
-            if batch.work:
-                self.work_window.start_pause(batch.apply_ns, member_count, now)
-
             duration_ms = now - batch.arrived_at
-            previous_count = self._command_count_by_latency_ms.get(duration_ms, 0)
-            self._command_count_by_latency_ms[duration_ms] = previous_count + len(batch.commands)
+            self._command_count_by_latency_ms[duration_ms] += len(batch.commands)
             if duration_ms < self._slow_log.threshold_ms:
                 continue
 
@@ -492,8 +505,10 @@ class BatchQueue:
             self._schedule_expiry(batch)
 
     def _schedule_expiry(self, batch: Batch) -> None:
-        expires_at = min(batch.deadline, batch.arrived_at + MAX_REQUEST_DURATION_MS)
-        batch.expiry = (expires_at, next(self._expiry_numbers))
+        dropped_at = batch.arrived_at + MAX_REQUEST_DURATION_MS
+        expires_at = batch.deadline if batch.deadline < dropped_at else dropped_at
+        self._last_expiry_number += 1
+        batch.expiry = (expires_at, self._last_expiry_number)
         insort(self._expiries, (*batch.expiry, batch))
 
     def _cancel_expiry(self, batch: Batch) -> None:

@@ -65,10 +65,10 @@ class ProposalWindow(Window):
     def measure(
         self, load_bytes: int, since: int, now: int, timeout_ms: int, *, batch_bytes: int = 0, is_applied: bool = True
     ) -> None:
-        """Adapt to `load_bytes` that were applied, or only received, between these times. `batch_bytes` came last."""
-        if load_bytes < LIGHT_LOAD_BYTES:
-            return
+        """Adapt to `load_bytes` that were applied, or only received, between these times. `batch_bytes` came last.
 
+        The load must be at least `LIGHT_LOAD_BYTES`.
+        """
         latency_ms = now - since
         # A receipt shows that a disk is slow, before `disk_latency_ms` can.
         target_ms = self._compute_max_target_ms(timeout_ms)

@@ -331,7 +331,7 @@ class ReadService(Service):
         elif now >= self._retry_at:
             self._retry_at = NEVER
 
-        self.subscribe_to_applied_entries(len(pending_reads) > 0 or heartbeats.round_id > 0)
+        self.subscribe_to_applied_entries(pending_reads.waiting_commands > 0 or heartbeats.round_id > 0)
         self.wake(min(pending_reads.deadline, self._retry_at, heartbeats.next_round_at))
 
     def _drop_rounds_without_reads(self) -> None:

@@ -30,7 +30,7 @@ from danube_raft.wire import codec
 from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK, parse_operation
 from danube_raft.wire.cluster_operations import RejectOp
 from danube_raft.wire.codec import WireArray, as_named_tuple
-from danube_raft.wire.commands import ARGUMENTS, EMPTY_BATCH, NO_SENDER, Command, build_command, to_command
+from danube_raft.wire.commands import ARGUMENTS, EMPTY_BATCH, NO_SENDER, Command, build_command
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.lease_operations import LeaseListOp, LeaseListResult, LeaseRow
@@ -77,7 +77,7 @@ class WriteService(Service):
         self.messages = {ProposeRejected: self._on_proposal_rejected, Received: self._on_received}
         self.batches = BatchQueue(replica.config, replica.slow_log, replica.reject)
         self._replica = replica
-        self._access = access
+        self.build_command = access.build_command
         self._read_queue = read_queue
         self._stopwatch = stopwatch
         self._node_id = replica.identity.node_id
@@ -114,12 +114,6 @@ class WriteService(Service):
         # The queue retains the whole request until the response.
         self.batches.add(command, request.size, request)
         self.wake()
-
-    def build_command(self, request: ClientRequest) -> Command:
-        """Build the log command for a request."""
-        if request.key:
-            return self._access.build_command(request)
-        return to_command(request.fields, self._replica.machine.feature_level)
 
     def propose_read_heavy_write(self, request: ClientRequest, now: int) -> None:
         """Propose a write that may read as much as a range read, and may return far more data than it sends.
@@ -251,9 +245,11 @@ class WriteService(Service):
         if ended_at > started_at and self._replica.caught_up:
             self.batches.work_window.record_busy_time(started_at, ended_at)
         if self._completed_batches:
-            member_count = len(self._replica.machine.member_ids)
-            self.batches.record_latencies(self._completed_batches, committed_at, ended_at, member_count)
-            self._completed_batches.clear()
+            self.batches.record_latencies(self._completed_batches, committed_at, ended_at)
+            for batch in self._completed_batches:
+                if batch.work:
+                    self.batches.record_work(batch, ended_at, len(self._replica.machine.member_ids))
+            self._completed_batches = []
 
     def _respond_to_batch(self, batch: Batch, results: Sequence[Result]) -> None:
         add_reply = self._replica.replies.add
