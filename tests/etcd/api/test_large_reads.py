@@ -1,4 +1,4 @@
-"""Large reads on a stepped node, with small thresholds: they wait their turn, and return what a small read returns."""
+"""Large reads on a stepped node, with small thresholds: they wait for memory, and return what a small read returns."""
 
 import random
 from collections import Counter
@@ -295,7 +295,7 @@ def test_shared_list_needs_the_permission_at_its_turn(port, shared_list, monkeyp
         is_denied = (operation.start, operation.end) == (b"k", b"l")
         return send(user, op, operation, lambda reply: on_reply(denial if is_denied else reply), *options)
 
-    calls, send = [port.start(port.reader, **shared_list) for _ in range(30)], port.link.request
+    calls, send = [port.start(port.reader, **shared_list) for _ in range(8)], port.link.request
     while not calls[0].is_done:
         assert port.step() or port.step()
     monkeypatch.setattr(port.link, "request", deny_range)

@@ -38,8 +38,8 @@ MAX_RESPONSE_BYTES: Final = 2**31 - 1
 """The limit of protobuf, and of etcd."""
 MAX_READERS = 2
 """With two, the kv-server reads one page while this process encodes another. More would only delay small requests."""
-REUSE_WEIGHT: Final = 1 / 8
-"""A read counts this much against `MAX_READERS` if it reuses the response of an identical list."""
+REUSE_WEIGHT: Final = 1 / 16
+"""A connection's only reader counts this much against `MAX_READERS` if it reuses the response of an identical list."""
 MAX_CHARGE_FRACTION: Final = 1 / 8
 CONNECTION_FRACTION = 1 / 16
 """Fractions of the responses' share. The responses that are kept for identical lists count as one connection."""
@@ -190,7 +190,8 @@ class LargeReadQueue:
         if read.is_released:
             return None
         outcome = None if read.share is None else read.share.find_outcome()
-        self._readers[read] = 1 if outcome is None else REUSE_WEIGHT
+        is_light = outcome is not None and all(each.exchange.connection is not connection for each in self._readers)
+        self._readers[read] = REUSE_WEIGHT if is_light else 1
         if outcome is not None:
             self._hold(read, outcome.size_bytes)
         return read
