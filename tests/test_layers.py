@@ -25,7 +25,7 @@ MAY_IMPORT = {
     "log_rate_limiter": {"config"},
     "process_stat": set(),
     "net": {"errors", "wire", "greenlets"},
-    "flow": {"flow"},
+    "flow": {"kv", "flow"},
     "raft": BASE_PACKAGES | {"raft"},
     "kv": BASE_PACKAGES | {"kv"},
     "storage": BASE_PACKAGES | {"process_stat", "storage"},

@@ -6,7 +6,10 @@ memory of data. A full store leaves it an eighth of the limit, for which the rul
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from typing import Final
+
+from danube_raft.kv.fair_share import has_room
 
 MIN_TRANSIT_DIVISOR: Final = 8
 MAX_TRANSIT_BYTES: Final = 1 << 30
@@ -17,6 +20,8 @@ class MemoryAccount:
     """The shares of one node. Each holder keeps to its own."""
 
     def __init__(self) -> None:
+        self._held_request_bytes = 0
+        self._request_bytes_by_user: dict[Hashable, int] = {}
         self._divide(MAX_TRANSIT_BYTES)
 
     def update(self, limit_bytes: int, required_bytes: int) -> None:
@@ -28,3 +33,19 @@ class MemoryAccount:
         """For the requests that wait."""
         self.response_bytes = transit_bytes - self.request_bytes
         """For the responses and watch events that their clients have yet to read."""
+
+    def try_hold(self, user: Hashable, size_bytes: int) -> bool:
+        """Take from the share of requests. Once it is used up, only users who hold little get more."""
+        user_bytes = self._request_bytes_by_user.get(user, 0)
+        if not has_room(self.request_bytes, self._held_request_bytes, user_bytes, size_bytes):
+            return False
+        self._held_request_bytes += size_bytes
+        self._request_bytes_by_user[user] = user_bytes + size_bytes
+        return True
+
+    def release(self, user: Hashable, size_bytes: int) -> None:
+        """Return what `try_hold` has taken."""
+        self._held_request_bytes -= size_bytes
+        self._request_bytes_by_user[user] -= size_bytes
+        if not self._request_bytes_by_user[user]:
+            del self._request_bytes_by_user[user]

@@ -18,3 +18,7 @@ class Ticket(NamedTuple):
     deadline: float
     cost: int
     """In bytes: its size, plus `REQUEST_OVERHEAD_BYTES`."""
+
+    def for_second_line(self) -> Ticket:
+        """The ticket of a request that must not wait behind the others of its connection, whose IDs are odd."""
+        return self._replace(connection=self.connection + 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -16,9 +17,11 @@ from danube_raft.etcd.api.procedure import (
 )
 from danube_raft.etcd.api.records import EtcdError, translate_error
 from danube_raft.etcd.grpc.exchange import Exchange
+from danube_raft.flow.ticket import REQUEST_OVERHEAD_BYTES, Ticket
 from danube_raft.kv.users import NO_CREDENTIALS
 from danube_raft.node.handler import NEW_WATCH, RESUMED_WATCH, Credentials, pack_caller
 from danube_raft.wire.client import WireReply
+from danube_raft.wire.codec import new_tuple
 
 
 class Client(NamedTuple):
@@ -40,6 +43,14 @@ class Client(NamedTuple):
     """Replaces `user` in the requests that name `OBSERVER`."""
     deadline: float | None = None
     """In a call that runs several procedures: `Exchange.deadline`."""
+    holder: bytes = b""
+    """The part of the token or certificate that is the same for all hosts of a user; empty without credentials."""
+
+    def issue_ticket(self, exchange: Exchange, message_bytes: int) -> Ticket:
+        """The ticket of a call of this client."""
+        connection_id = exchange.connection.id
+        cost = message_bytes + REQUEST_OVERHEAD_BYTES
+        return new_tuple(Ticket, (self.holder or connection_id, connection_id, exchange.deadline or math.inf, cost))
 
     def user_for_watch(self, is_resumed: bool) -> bytes:
         """The user for all requests of a watch. As in etcd, an open watch neither needs nor renews its token."""
@@ -81,6 +92,9 @@ class Client(NamedTuple):
         exchange: Exchange | None = None,
     ) -> Execution:
         """Run a procedure to completion. `on_result` receives its result, and `on_error` its error."""
-        execution = Execution(self, procedure, on_result, on_error, NODE_REQUEST_TIMEOUT_MS, exchange, self.deadline)
+        ticket = None if exchange is None else self.issue_ticket(exchange, exchange.message_bytes)
+        execution = Execution(
+            self, procedure, on_result, on_error, NODE_REQUEST_TIMEOUT_MS, self.deadline or math.inf, exchange, ticket
+        )
         execution.step(None)
         return execution

@@ -30,7 +30,6 @@ from danube_raft.etcd.api import (
 from danube_raft.etcd.api.auth.callers import Callers
 from danube_raft.etcd.api.auth.calls import AuthService
 from danube_raft.etcd.api.client import Client
-from danube_raft.etcd.api.flow.call_queue import RELEASE
 from danube_raft.etcd.api.flow.node_link import NodeLink
 from danube_raft.etcd.api.gateway import GRPC_METHOD_BY_PATH, JsonCall, respond_error, respond_json
 from danube_raft.etcd.api.health import Health
@@ -97,13 +96,11 @@ QUEUE_KIND_BY_PATH: Final[Mapping[str, str]] = {
     "/etcdserverpb.Lease/LeaseTimeToLive": WRITE,
     "/etcdserverpb.Lease/LeaseLeases": WRITE,
     "/v3lockpb.Lock/Lock": WRITE,
-    "/v3lockpb.Lock/Unlock": RELEASE,
     "/v3electionpb.Election/Campaign": WRITE,
     "/v3electionpb.Election/Proclaim": WRITE,
     "/v3electionpb.Election/Leader": READ,
-    "/v3electionpb.Election/Resign": RELEASE,
 }
-"""The calls that wait in an overload. Streams, revocations, logins, probes and administration never do."""
+"""The calls that wait in an overload. Streams, revocations, unlocks, logins, probes and administration never do."""
 DETECT_RELEASE_BY_PATH: Final[Mapping[str, Callable[[Any], bool]]] = {
     "/etcdserverpb.KV/DeleteRange": locks.is_recipe_unlock,
     "/etcdserverpb.Lease/LeaseRevoke": lambda _: True,
@@ -156,13 +153,14 @@ class EtcdRouter:
         self.queue_by_path = {path: link.call_queues[kind] for path, kind in QUEUE_KIND_BY_PATH.items()}
         for queue in link.call_queues.values():
             queue.can_node_serve = self._can_node_serve
+            queue.find_user = self._callers.find_user
 
         txn_service: Service = partial(txn.txn, max_txn_ops=link.config.max_txn_ops)
         self._handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
             **HANDLERS,
             **AuthService().handlers,
             "/etcdserverpb.KV/Txn": partial(
-                serve_unary, txn_service, queue_kind=WRITE, detect_release=locks.is_recipe_resignation
+                serve_unary, txn_service, queue_kind=WRITE, detect_release=locks.is_recipe_resignation, is_costly=True
             ),
             "/etcdserverpb.Lease/LeaseKeepAlive": partial(
                 self.redirects.serve_keep_alive, lease.KeepAliveCalls().serve
@@ -202,7 +200,9 @@ class EtcdRouter:
     def serve(self, exchange: Exchange) -> None:
         """Serve a request."""
         fields = exchange.headers.fields
-        path = fields[":path"].partition("?")[0]
+        path = fields[":path"]
+        if "?" in path:
+            path, _, _ = path.partition("?")
         exchange.max_message_bytes = self._max_message_bytes
 
         if "origin" in fields:
@@ -223,7 +223,7 @@ class EtcdRouter:
             )
             if is_admitted:
                 handlers = self._redirecting_handlers if self.redirects.is_active else self._handlers
-                handlers[path](call, self._callers.client_for_request(exchange))
+                handlers[path](call, self._callers.client_for_request(exchange.caller, exchange.headers))
         else:
             self._serve_non_grpc_path(exchange, path)
 
@@ -299,7 +299,7 @@ class EtcdRouter:
             probes.serve(exchange, path, self._health_check_client, self.has_leader)
         elif path == "/metrics" and self._fetch_metrics is not None:
             needs_credentials = self._callers.policy.requires_credentials_for_metrics
-            client = self._callers.client_for_request(exchange) if needs_credentials else None
+            client = self._callers.client_for_request(exchange.caller, exchange.headers) if needs_credentials else None
             serve_metrics(exchange, client, self._fetch_metrics)
         elif reason := unsupported.explain_route(path):
             respond_error(exchange, 501, Status.UNIMPLEMENTED, reason)

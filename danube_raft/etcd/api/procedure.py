@@ -18,7 +18,6 @@ from collections.abc import Callable, Generator
 from time import monotonic
 from typing import Any, NamedTuple, TypeAlias
 
-from danube_raft.etcd.api.flow.cpu_turns import TakeCpuTurn
 from danube_raft.etcd.api.flow.large_read_queue import WaitForMemory
 from danube_raft.etcd.api.records import EtcdError
 from danube_raft.etcd.grpc.call import Status
@@ -86,7 +85,7 @@ OBSERVER = b"observer"
 READ_BARRIER = NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE, user=INTERNAL_SUPERUSER)
 """After its response, the node has applied every change that was acknowledged before."""
 
-Procedure: TypeAlias = Generator[NodeRequest | WaitForMemory | TakeCpuTurn, WireReply, Any]
+Procedure: TypeAlias = Generator[NodeRequest | WaitForMemory, WireReply, Any]
 Service: TypeAlias = Callable[[Any], Procedure]
 """Takes a client's request and returns a procedure, whose result is the response. Raises EtcdError."""
 

@@ -98,6 +98,7 @@ def _log_task_failure(task: asyncio.Task[None]) -> None:
 
 async def _run(boot: Boot, supervisor_edge: LocalEdge, selector: BoundedSelector) -> None:
     asyncio.get_running_loop().set_exception_handler(_handle_callback_error)
+    selector.attach(os.eventfd(0))
     await _EtcdProcess(boot, supervisor_edge, selector).run()
 
 
@@ -139,6 +140,7 @@ class _EtcdProcess:
             buffers=self._node_link.large_reads.buffers,
         )
         self._grpc_port.on_traffic = self._memory.refresh
+        self._grpc_port.call_at_iteration_end = self._node_link.call_at_iteration_end = selector.call_at_iteration_end
         self._monitoring_port = create_monitoring_port(describe_rejection)
 
         self._exit_stack = contextlib.ExitStack()

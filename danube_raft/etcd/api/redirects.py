@@ -187,6 +187,8 @@ class Redirects:
         """Serve a unary call with `serve`, but hold it if it may be redirected. `needs_leader` takes its request."""
         serve(call, client)
         if _is_go_client(call.exchange.headers.fields):
+            # A held call must not keep room in a window.
+            call.exchange.on_long_message = ignore
             call.on_message = partial(self._on_request, needs_leader, call, client, call.on_message)
 
     def _on_request(

@@ -11,10 +11,11 @@ from typing import Any
 
 from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.execution import Execution
-from danube_raft.etcd.api.flow.call_queue import RELEASE, CallQueue, ParsedCall
+from danube_raft.etcd.api.flow.call_queue import CallQueue, OpenCall
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.flow.large_read_queue import LargeResult
 from danube_raft.etcd.api.procedure import (
+    NODE_REQUEST_TIMEOUT_MS,
     REQUEST_BYTES_PER_ADDED_MS,
     Service,
 )
@@ -22,6 +23,8 @@ from danube_raft.etcd.api.records import EtcdError
 from danube_raft.etcd.api.request_limits import find_write_size_error
 from danube_raft.etcd.grpc.call import TOO_MANY_REQUESTS, Rpc, Status
 from danube_raft.etcd.grpc.exchange import ignore
+from danube_raft.etcd.grpc.limits import MESSAGE_START_BYTES
+from danube_raft.flow.ticket import REQUEST_OVERHEAD_BYTES, Ticket
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
 log = logging.getLogger("danube_raft.etcd")
@@ -29,59 +32,162 @@ log = logging.getLogger("danube_raft.etcd")
 
 @dataclass(slots=True, eq=False, repr=False)
 class _UnaryCall:
-    """The handlers of a unary call. One object takes less time to allocate than a closure for each of them."""
+    """The handlers of a unary call. One object takes less time to allocate than a closure for each of them.
+
+    A call either has room in the window of its queue, or else holds memory of the account until it ends.
+    """
 
     _service: Service
     _call: Rpc
     _client: Client
     _queue: CallQueue | None
     _detect_release: Callable[[Any], bool] | None
-    _is_release: bool = False
+    _is_costly: bool
+    _ticket: Ticket | None = None
+    """Set when the call leaves its queue, or passes it."""
+    _request: Any = None
+    _is_waiting: bool = False
+
+    def on_long_message(self, message_bytes: int) -> None:
+        """Leave the rest of the message with its client until the call has its turn."""
+        exchange = self._call.exchange
+        exchange.on_long_message = ignore
+        exchange.withhold_credit()
+        self._wait_for_turn(message_bytes, MESSAGE_START_BYTES)
 
     def on_request(self, request: Any) -> None:
         # A unary call has one message. Once work has started, later input must cause neither more work nor an error.
         call = self._call
+        exchange = call.exchange
         call.on_message = ignore
         call.on_end = ignore
-        call.exchange.is_working = True
-        if self._detect_release is not None and self._detect_release(request):
-            self._is_release = True
-            if self._queue is not None:
-                self._queue = self._client.link.call_queues[RELEASE]
-        if self._queue is not None and self._queue.must_wait(call.exchange.connection):
-            ParsedCall(call, partial(self._start, request)).wait_in(self._queue)
-        else:
-            self._start(request)
+        exchange.is_working = True
+        self._request = request
 
-    def _start(self, request: Any) -> None:
+        if self._ticket is not None:
+            self._execute_in_turn()
+        elif not self._is_waiting:
+            is_release = self._detect_release is not None and self._detect_release(request)
+            if self._queue is None or is_release:
+                self._pass_queue(is_release)
+            else:
+                self._wait_for_turn(exchange.message_bytes, exchange.message_bytes)
+
+    def _pass_queue(self, is_release: bool) -> None:
+        self._queue = None
         exchange = self._call.exchange
+        ticket = self._client.issue_ticket(exchange, exchange.message_bytes)
+        # The user's waiting calls may have used up its part of the account.
+        if self._client.link.memory.try_hold((ticket.user,), ticket.cost):
+            self._ticket = ticket.for_second_line() if is_release else ticket
+            self._execute()
+        else:
+            self._client.link.rejections.record(exchange.caller.host)
+            self._reject()
+
+    def _wait_for_turn(self, message_bytes: int, held_bytes: int) -> None:
+        queue = self._queue
+        assert queue is not None
+        exchange = self._call.exchange
+        if not queue.must_wait(exchange.connection, exchange.headers, message_bytes):
+            self._take_turn(message_bytes)
+            return
+
+        self._is_waiting = True
+        held_bytes += REQUEST_OVERHEAD_BYTES
+        start = partial(self._take_turn, message_bytes)
+        waiting_call = OpenCall(
+            start, self._reject, exchange.connection, -id(self), exchange.headers, exchange.arrived_at, held_bytes
+        )
+        exchange.on_close = partial(self._withdraw, queue, waiting_call)
+        queue.add({waiting_call.key: waiting_call}, held_bytes)
+
+    def _withdraw(self, queue: CallQueue, waiting_call: OpenCall) -> None:
+        queue.withdraw(waiting_call)
+        self._call.finish(status=Status.CANCELLED, text="context canceled")
+
+    def _reject(self) -> None:
+        self._call.exchange.on_close = ignore
+        self._call.finish(status=Status.RESOURCE_EXHAUSTED, text=TOO_MANY_REQUESTS)
+
+    def _take_turn(self, message_bytes: int) -> None:
+        assert self._queue is not None
+        exchange = self._call.exchange
+        self._ticket = self._client.issue_ticket(exchange, message_bytes)
+        self._queue.enter(self._ticket)
+        if self._request is None:
+            exchange.on_close = self._leave_window
+            exchange.grant_credit()
+        elif self._is_costly:
+            self._execute_in_turn()
+        else:
+            self._execute()
+
+    def _leave_window(self) -> None:
+        """The call has ended before its procedure started."""
+        if self._queue is not None and self._ticket is not None:
+            self._queue.leave(self._ticket, has_completed=False)
+        self._call.exchange.on_close = ignore
+        self._ticket = None
+        self._call.finish(status=Status.CANCELLED, text="context canceled")
+
+    def _execute_in_turn(self) -> None:
+        assert self._ticket is not None
+        if self._is_costly and self._call.exchange.message_bytes > MESSAGE_START_BYTES:
+            self._call.exchange.on_close = self._leave_window
+            self._client.link.cpu_queue.add(self._ticket, self._execute)
+        else:
+            self._execute()
+
+    def _execute(self) -> None:
+        if (ticket := self._ticket) is None:
+            return
+        exchange = self._call.exchange
+        message_bytes = exchange.message_bytes
         try:
-            procedure = self._service(request)
+            procedure = self._service(self._request)
         except EtcdError as error:
+            if self._queue is not None:
+                self._queue.leave(ticket, has_completed=False)
+            exchange.on_close = ignore
             self._on_error(error)
             return
 
-        timeout_ms = exchange.headers.timeout_ms or MAX_REQUEST_DURATION_MS
-        execution = Execution(self._client, procedure, self._on_result, self._on_error, timeout_ms, exchange)
-        execution.deadline = exchange.deadline
-        execution.is_release = self._is_release
-        execution.node_timeout_ms += exchange.message_bytes // REQUEST_BYTES_PER_ADDED_MS
-        execution.write_error = find_write_size_error(exchange.message_bytes, self._client.link.config)
-        if self._queue is not None:
-            execution.slot = self._queue.enter(exchange)
+        execution = Execution(
+            self._client,
+            procedure,
+            self._on_result,
+            self._on_error,
+            exchange.headers.timeout_ms or MAX_REQUEST_DURATION_MS,
+            ticket.deadline,
+            exchange,
+            ticket,
+            self._queue,
+            NODE_REQUEST_TIMEOUT_MS + message_bytes // REQUEST_BYTES_PER_ADDED_MS,
+            find_write_size_error(message_bytes, self._client.link.config),
+        )
+        self._request = None
         exchange.on_close = execution.cancel
         execution.step(None)
 
     def _on_result(self, response: Any) -> None:
+        if self._queue is None:
+            self._release_memory()
         if type(response) in (ChunkedMessage, LargeResult):
             self._client.link.large_reads.send(self._call, response)
         else:
             self._call.finish(response.SerializeToString())
 
     def _on_error(self, error: EtcdError) -> None:
+        if self._queue is None:
+            self._release_memory()
         if error.text == TOO_MANY_REQUESTS:
             self._client.link.rejections.record(self._call.exchange.caller.host)
         self._call.finish(status=error.status, text=error.text)
+
+    def _release_memory(self) -> None:
+        assert self._ticket is not None
+        self._client.link.memory.release((self._ticket.user,), self._ticket.cost)
 
     def on_end(self) -> None:
         self._call.finish(status=Status.INTERNAL, text="grpc: the call has no message")
@@ -93,15 +199,19 @@ def serve_unary(
     client: Client,
     queue_kind: str | None = None,
     detect_release: Callable[[Any], bool] | None = None,
+    is_costly: bool = False,
 ) -> None:
     """Serve a unary call. With `queue_kind`, it takes its turn in that queue of `NodeLink.call_queues`.
 
-    If `detect_release` is true for its request, it waits only behind other releases.
+    If `detect_release` is true for its request, it waits behind no other call. If the service `is_costly`, a long
+    message also waits for CPU time.
     """
     queue = None if queue_kind is None else client.link.call_queues[queue_kind]
-    unary_call = _UnaryCall(service, call, client, queue, detect_release)
+    unary_call = _UnaryCall(service, call, client, queue, detect_release, is_costly)
     call.on_message = unary_call.on_request
     call.on_end = unary_call.on_end
+    if queue is not None:
+        call.exchange.on_long_message = unary_call.on_long_message
 
 
 def serve_coroutine(service: Callable[[Any, Client], Awaitable[Any]], call: Rpc, client: Client) -> None:

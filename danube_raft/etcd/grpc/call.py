@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol
 from urllib.parse import quote
 
 from danube_raft.etcd.grpc.exchange import Exchange, ignore
-from danube_raft.etcd.grpc.limits import MAX_FRAME_BYTES
+from danube_raft.etcd.grpc.limits import MAX_FRAME_BYTES, MESSAGE_START_BYTES
 from danube_raft.etcd.grpc.streams import Stream, encode_header_block
 
 _MESSAGE_PREFIX_STRUCT: Final = struct.Struct(">BI")
@@ -172,6 +172,8 @@ class GrpcCall:
 
             if payload_offset + payload_bytes > total_bytes:
                 self._needed_bytes = _MESSAGE_PREFIX_BYTES + payload_bytes
+                if self._needed_bytes > MESSAGE_START_BYTES:
+                    exchange.on_long_message(payload_bytes)
                 break
 
             offset = payload_offset + payload_bytes

@@ -6,12 +6,13 @@ A handler sets the callbacks that it needs, then responds with `send_headers`, a
 
 from __future__ import annotations
 
+import itertools
 from abc import ABC, abstractmethod
 from asyncio import TimerHandle, get_running_loop
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from time import monotonic
-from typing import NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from danube_raft.etcd.grpc.headers import Headers
 from danube_raft.etcd.grpc.limits import MAX_MESSAGE_BYTES
@@ -42,11 +43,22 @@ class Caller(NamedTuple):
 UNKNOWN_CALLER = Caller()
 
 
+_UNUSED_CONNECTION_IDS: Final = itertools.count(1, 2)
+
+
+class Connection:
+    """What the requests of a connection share, in either version of HTTP."""
+
+    def __init__(self, caller: Caller) -> None:
+        self.caller = caller
+        self.id = next(_UNUSED_CONNECTION_IDS)
+        """Odd, and never reused, or a new connection would inherit the debt of an old one in a fair queue."""
+
+
 class Exchange(ABC):
     """A single request. Subclasses implement sending the response."""
 
-    connection: object
-    """The identity of the connection."""
+    connection: Connection
 
     __slots__ = (
         "arrived_at",
@@ -62,6 +74,7 @@ class Exchange(ABC):
         "on_close",
         "on_data",
         "on_end",
+        "on_long_message",
         "on_sent",
     )
 
@@ -88,6 +101,8 @@ class Exchange(ABC):
         """Called when the request body is complete."""
         self.on_close: Callable[[], object] = ignore
         """Called once, when the response has been sent, the client has cancelled, or the connection is lost."""
+        self.on_long_message: Callable[[int], None] = ignore
+        """Receives the size of a message whose rest the client sends only with more credit (`withhold_credit`)."""
         self.on_sent: Callable[[], None] = ignore
         """Called whenever all written data has been handed to the transport."""
         self.deadline_timer: TimerHandle | None = None
@@ -99,10 +114,17 @@ class Exchange(ABC):
         self.on_data = ignore
         self.on_end = ignore
         self.on_close = ignore
+        self.on_long_message = ignore
         self.on_sent = ignore
         if self.deadline_timer is not None:
             self.deadline_timer.cancel()
         on_close()
+
+    def withhold_credit(self) -> None:  # noqa: B027 -- HTTP/1.1 has no credit
+        """Let the client send no more of this request until `grant_credit`."""
+
+    def grant_credit(self) -> None:  # noqa: B027
+        """Let the client send the rest of this request."""
 
     def set_partial_bytes(self, size: int) -> bool:  # noqa: ARG002
         """Set the number of bytes buffered for an incomplete message. Returns whether that is within the limit."""

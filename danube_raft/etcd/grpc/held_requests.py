@@ -13,10 +13,10 @@ decides what is valid.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, Protocol, TypeAlias, final
 
-from danube_raft.etcd.grpc.exchange import Caller
 from danube_raft.etcd.grpc.frames import (
     END_HEADERS,
     END_STREAM,
@@ -27,14 +27,14 @@ from danube_raft.etcd.grpc.frames import (
 )
 from danube_raft.etcd.grpc.headers import HeaderDecoder, Headers
 from danube_raft.etcd.grpc.limits import MAX_FRAME_BYTES
-from danube_raft.etcd.grpc.streams import Stream
+from danube_raft.etcd.grpc.streams import Streams
 
 MAX_WINDOW_INCREMENT: Final = 1 << 24
 """gRPC's C core adds a few bytes to both windows with every call. `http2.py` checks larger increments."""
 WAITER_KEY_END: Final = re.compile(rb"/1[0-9a-f]{13}\Z")
 """Ends the key of a lock's waiter, if this port has generated its lease ID (`wire/lock_keys.py`). A wider pattern would
 reorder the deletes of ordinary keys. A message with this ending is not held, because only its parsed form shows whether
-it releases the lock, and so in which queue it must wait."""
+it releases the lock, and so need not wait."""
 _WAITER_KEY_END_BYTES: Final = 15
 _new_tuple: Final = tuple.__new__
 """Takes a third of the time of a named tuple's constructor."""
@@ -45,21 +45,16 @@ _RST_STREAM_FRAME_TYPE: Final = int(FrameType.RST_STREAM)
 _WINDOW_UPDATE_FRAME_TYPE: Final = int(FrameType.WINDOW_UPDATE)
 
 
-class HoldingConnection(Protocol):
+class HoldingConnection(Streams, ABC):
     """The HTTP/2 connection of the held requests."""
 
-    caller: Caller
-    write: Callable[[bytes], None]
-    is_behind: bool
     last_stream_id: int
-    streams: dict[int, Stream]
 
+    @abstractmethod
     def open_stream(self, request: HeldRequest, window_increment: int) -> None:
         """Pass a request to its handler, with its data if that has arrived."""
 
-    def try_add_to_window(self, increment: int) -> bool:
-        """Add to the send window of the connection, unless that needs more than the addition."""
-
+    @abstractmethod
     def count_received_data(self, size_bytes: int) -> None:
         """Restore the receive window of the connection."""
 
@@ -82,7 +77,7 @@ class HeldRequest(NamedTuple):
 class HeldRequestQueue(Protocol):
     """Starts or rejects each request with its `holder`, unless the request is withdrawn before."""
 
-    def submit(self, connection: HoldingConnection, calls: Mapping[int, HeldRequest], message_bytes: int) -> None:
+    def submit(self, connection: HoldingConnection, calls: dict[int, HeldRequest], message_bytes: int) -> None:
         """Start or keep requests, which are given by their keys. `message_bytes` is their total size."""
 
     def withdraw(self, call: HeldRequest) -> None:
@@ -185,7 +180,7 @@ class HeldRequests:
             self._submit(requests_path, requests, requests_bytes)
         return offset
 
-    def _submit(self, path: str, requests: Mapping[int, HeldRequest], size_bytes: int) -> None:
+    def _submit(self, path: str, requests: dict[int, HeldRequest], size_bytes: int) -> None:
         self._connection.count_received_data(size_bytes)
         self._queue_by_path[path].submit(self._connection, requests, size_bytes)
 

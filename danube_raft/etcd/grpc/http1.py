@@ -9,7 +9,7 @@ from typing import Final
 import h11
 
 from danube_raft.etcd.grpc import limits
-from danube_raft.etcd.grpc.exchange import Caller, Exchange, HeaderFields, RequestHandler
+from danube_raft.etcd.grpc.exchange import Caller, Connection, Exchange, HeaderFields, RequestHandler
 from danube_raft.etcd.grpc.headers import TIMEOUT_HEADER, Headers, parse_timeout
 from danube_raft.etcd.grpc.send_buffers import SendBuffers
 
@@ -83,12 +83,13 @@ class Http1Exchange(Exchange):
             self.notify_closed()
 
 
-class Http1:
+class Http1(Connection):
     """The server side of an HTTP/1.1 connection."""
 
     def __init__(
         self, write: Callable[[bytes], None], serve: RequestHandler, caller: Caller, close: Callable[[], None]
     ) -> None:
+        super().__init__(caller)
         self.buffers = SendBuffers()
         """The port replaces it with the account of all its connections."""
         self.is_paused = False
@@ -101,7 +102,6 @@ class Http1:
 
         self.write = write
         self._request_handler = serve
-        self._caller = caller
         self.close = close
 
         self._parser = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.MAX_HEADER_BYTES)
@@ -193,7 +193,7 @@ class Http1:
             timeout_ms=parse_timeout(fields.get(TIMEOUT_HEADER, "")),
         )
 
-        exchange = Http1Exchange(self, headers, self._caller)
+        exchange = Http1Exchange(self, headers, self.caller)
         self._exchange = exchange
         self._request_handler(exchange)
         # The handler may have changed the limit.

@@ -26,20 +26,11 @@ from danube_raft.etcd.grpc.frames import (
     strip_padding,
 )
 from danube_raft.etcd.grpc.headers import HeaderDecoder
-from danube_raft.etcd.grpc.held_requests import NO_QUEUES, HeldRequest, HeldRequests, QueueByPath
-from danube_raft.etcd.grpc.streams import INITIAL_WINDOW_BYTES, Stream, Streams
+from danube_raft.etcd.grpc.held_requests import NO_QUEUES, HeldRequest, HeldRequests, HoldingConnection, QueueByPath
+from danube_raft.etcd.grpc.streams import INITIAL_WINDOW_BYTES, Stream
 
 _FRAME_TYPE_OFFSET = 3
 _HEADERS_FRAME_TYPE = int(FrameType.HEADERS)
-_SETTINGS_PAYLOAD = b"".join(
-    frames.SETTING_STRUCT.pack(name, value)
-    for name, value in (
-        (Setting.HEADER_TABLE_SIZE, 0),
-        (Setting.MAX_CONCURRENT_STREAMS, limits.MAX_CONCURRENT_CALLS),
-        (Setting.INITIAL_WINDOW_SIZE, limits.RECEIVE_WINDOW_BYTES),
-        (Setting.MAX_HEADER_LIST_SIZE, limits.MAX_HEADER_BYTES),
-    )
-)
 
 
 class _PartialHeaders(NamedTuple):
@@ -50,7 +41,7 @@ class _PartialHeaders(NamedTuple):
     fragments: list[bytes]
 
 
-class Http2(Streams):
+class Http2(HoldingConnection):
     """The server side of an HTTP/2 connection."""
 
     def __init__(
@@ -72,8 +63,6 @@ class Http2(Streams):
         self._header_decoder = HeaderDecoder()
         self._held = HeldRequests(self, self._header_decoder, queue_by_path)
         """A request is either here or in `streams`."""
-        self.is_behind = False
-        """Whether the input that is being processed had piled up in the socket."""
         self._received_at = 0.0
         self._buffer = b""
         self.has_received_opening = False
@@ -104,6 +93,17 @@ class Http2(Streams):
 
     # ---------------------------------------------------------------- sending
 
+    def _send_settings(self) -> None:
+        self.max_calls = max(self.max_calls, self.buffers.memory.request_bytes // (2 * limits.MESSAGE_START_BYTES))
+        settings = (
+            (Setting.HEADER_TABLE_SIZE, 0),
+            (Setting.MAX_CONCURRENT_STREAMS, self.max_calls),
+            (Setting.INITIAL_WINDOW_SIZE, limits.MESSAGE_START_BYTES),
+            (Setting.MAX_HEADER_LIST_SIZE, limits.MAX_HEADER_BYTES),
+        )
+        payload = b"".join(frames.SETTING_STRUCT.pack(name, value) for name, value in settings)
+        self.write(pack_frame(FrameType.SETTINGS, flags=0, stream_id=0, payload=payload))
+
     def drain(self) -> None:
         """Send GOAWAY, so that the client sends new requests elsewhere."""
         if not self._is_draining:
@@ -132,7 +132,7 @@ class Http2(Streams):
 
             self.has_received_opening = True
             offset = len(PREFACE)
-            self.write(pack_frame(FrameType.SETTINGS, flags=0, stream_id=0, payload=_SETTINGS_PAYLOAD))
+            self._send_settings()
             self._send_window_update(limits.RECEIVE_WINDOW_BYTES - INITIAL_WINDOW_BYTES)
 
         unprocessed_offset = self._process_frames(data, offset)
@@ -181,7 +181,7 @@ class Http2(Streams):
         if self._is_draining or (self.unsent_bytes and self.is_over_limit()):
             return 0
         call_count = len(self.streams) + len(self._held.by_stream_id) + self.cancelled_but_running_count
-        return limits.MAX_CONCURRENT_CALLS - call_count
+        return self.max_calls - call_count
 
     def _count_control_frame(self) -> None:
         self._control_frame_count += 1
@@ -195,8 +195,8 @@ class Http2(Streams):
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "the stream was never opened")
         return stream
 
-    def _send_window_update(self, increment: int, stream_id: int = 0) -> None:
-        self.write(pack_frame(FrameType.WINDOW_UPDATE, 0, stream_id, UINT32.pack(increment)))
+    def _send_window_update(self, increment: int) -> None:
+        self.write(pack_frame(FrameType.WINDOW_UPDATE, 0, 0, UINT32.pack(increment)))
 
     def count_received_data(self, size_bytes: int) -> None:
         """Restore the receive window of the connection once half of it is used."""
@@ -220,18 +220,19 @@ class Http2(Streams):
 
         data = strip_padding(payload) if flags & PADDED else payload
         stream.received_bytes += len(data)
+        stream.receive_window -= size
+        # A client may use the default window until it has received the settings.
+        if stream.receive_window < -INITIAL_WINDOW_BYTES:
+            raise StreamFault(ErrorCode.FLOW_CONTROL_ERROR)
         if flags & END_STREAM:
             self._complete_request(stream)
-        else:
-            stream.bytes_since_window_update += size
-            if stream.bytes_since_window_update > limits.RECEIVE_WINDOW_BYTES // 2:
-                self._send_window_update(stream.bytes_since_window_update, stream_id)
-                stream.bytes_since_window_update = 0
 
         if data:
             stream.on_data(data)
         if flags & END_STREAM:
             stream.on_end()
+        elif stream.receive_window < limits.MESSAGE_START_BYTES // 2 and not stream.is_credit_withheld:
+            stream.grant_credit()
 
     def _complete_request(self, stream: Stream) -> None:
         stream.is_request_complete = True
@@ -416,7 +417,8 @@ class Http2(Streams):
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "the window is out of range")
         if self.window > frames.MAX_WINDOW:
             raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "the window is out of range")
-        self.resume()
+        if self._blocked_streams:
+            self.resume()
 
     _FRAME_HANDLERS: Mapping[int, Callable[[Http2, int, int, bytes], None]] = {
         FrameType.DATA.value: _on_data,

@@ -8,22 +8,23 @@ MAX_HEADER_BYTES = 32 << 10
 """Maximum total size of a request's headers, both before and after decompression."""
 MAX_HEADER_FRAMES = 16
 """Maximum number of frames in a request's header block."""
-MAX_CONCURRENT_CALLS = 10_000
-"""Maximum requests in flight per connection. A cancelled request counts until its work is done, because a client could
-otherwise cause unbounded work by opening and resetting streams."""
+MIN_CONCURRENT_CALLS = 10_000
+"""A connection may have this many requests in flight, or as many as the memory for requests holds the starts of.
+
+A cancelled request counts until its work is done, because a client could otherwise cause unbounded work by opening and
+resetting streams. A client queues further calls itself, where their deadlines run unseen."""
 MAX_MESSAGE_BYTES = 2 << 20
 """The default of `Exchange.max_message_bytes`, and the maximum size of a request body that no handler reads."""
-MAX_PARTIAL_MESSAGE_BYTES = 128 << 20
-MIN_PARTIAL_MESSAGES = 8
-"""A connection may buffer this many bytes of incomplete messages, or this many messages if that is more."""
+MESSAGE_START_BYTES = 8 << 10
+"""The initial receive window of a stream. A longer message waits at its client until its call has its turn."""
 RECEIVE_WINDOW_BYTES = 16 << 20
-"""The receive window of the connection and of each stream."""
+"""The receive window of the connection, and of a stream that has been granted credit."""
 MAX_CONTROL_FRAMES_PER_S = 2_000
 """Frames per second that carry no request: settings, priorities, empty data and pings.
 
 The first ping after a response is exempt.
 """
-MAX_STREAM_RESET_BURST = 2 * MAX_CONCURRENT_CALLS
+MAX_STREAM_RESET_BURST = 2 * MIN_CONCURRENT_CALLS
 """Streams that a client may reset at once. It may cancel all of its calls, retry them, and cancel them again."""
 MAX_STREAM_RESETS_PER_S = 5_000
 """Resets per second by which that allowance recovers.

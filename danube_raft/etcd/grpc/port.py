@@ -42,8 +42,6 @@ INPUT_BUDGET_S = 0.003
 iteration. One read can hold thousands of requests, and other clients would wait for all of them."""
 INPUT_CHUNK_BYTES = 16 << 10
 """Input that is processed between two checks of that time."""
-LARGE_READ_BYTES = 64 << 10
-"""A read of this size shows that input has piled up in the socket."""
 MAX_FLUSH_DELAY_S = 0.1
 """Maximum delay of a ping ack that waits to be sent with a response. Client keepalive timeouts are in seconds."""
 GO_BANDWIDTH_PING_ACK = pack_frame(FrameType.PING, ACK, 0, bytes((2, 4, 16, 16, 9, 14, 7, 7)))
@@ -145,8 +143,6 @@ class HttpConnection(asyncio.Protocol):
             self._protocol.buffers = self._port.buffers
             self._partial_preface = b""
 
-        if isinstance(self._protocol, Http2):
-            self._protocol.is_behind = len(data) >= LARGE_READ_BYTES
         if self._input_backlog:
             self._input_backlog += data
         else:
@@ -154,7 +150,8 @@ class HttpConnection(asyncio.Protocol):
 
     def _process_input(self, protocol: Http1 | Http2, data: bytes) -> None:
         """Process input for about `INPUT_BUDGET_S`, and keep the rest as the backlog."""
-        self._mark_active()
+        if self not in self._port.active_connections:
+            self._mark_active()
         deadline = monotonic() + INPUT_BUDGET_S
 
         try:
@@ -238,7 +235,8 @@ class HttpConnection(asyncio.Protocol):
         self._output_bytes = 0
         self._is_flush_scheduled = False
         if output and not self._transport.is_closing():
-            self._mark_active()
+            if self not in self._port.active_connections:
+                self._mark_active()
             self._transport.write(b"".join(output))
             if self._is_writing_paused:
                 self._measure_transport_buffer()
@@ -308,6 +306,10 @@ class HttpConnection(asyncio.Protocol):
         return self._protocol is None or self._protocol.is_idle
 
 
+def _call_soon(callback: Callable[[], None]) -> None:
+    asyncio.get_running_loop().call_soon(callback)
+
+
 def _configure_socket(connection: socket.socket) -> None:
     """Disable Nagle's algorithm, and enable TCP keepalive to detect unreachable clients."""
     if connection.family not in (socket.AF_INET, socket.AF_INET6):
@@ -374,6 +376,7 @@ class GrpcPort:
         self.buffers = buffers or SendBuffers()
         self.on_traffic: Callable[[], None] = ignore
         """Called at each check of the limits that finds an active connection."""
+        self.call_at_iteration_end: Callable[[Callable[[], None]], object] = _call_soon
 
         self._rejected_connection_count = 0
         self._unflushed_connections: list[HttpConnection] = []
@@ -465,7 +468,7 @@ class GrpcPort:
     def flush_at_iteration_end(self, connection: HttpConnection) -> None:
         """Flush a connection at the end of this event-loop iteration. One callback serves all connections."""
         if not self._unflushed_connections:
-            asyncio.get_running_loop().call_soon(self._flush)
+            self.call_at_iteration_end(self._flush)
         self._unflushed_connections.append(connection)
 
     def _flush(self) -> None:

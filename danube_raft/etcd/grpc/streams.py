@@ -4,7 +4,7 @@ Invariants:
 - `unsent_bytes` is the total size of the streams' queues. Data is sent as far as both windows and the transport allow.
 - A stream is in `_blocked_streams` while it has queued data that cannot be sent.
 - `cancelled_but_running_count` counts cancelled requests whose work is still in progress:
-  `len(streams) + cancelled_but_running_count ≤ MAX_CONCURRENT_CALLS`.
+  `len(streams) + cancelled_but_running_count ≤ max_calls`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from functools import lru_cache
 
 from danube_raft.etcd.grpc import limits
-from danube_raft.etcd.grpc.exchange import Caller, Exchange, HeaderFields, ignore
+from danube_raft.etcd.grpc.exchange import Caller, Connection, Exchange, HeaderFields, ignore
 from danube_raft.etcd.grpc.frames import (
     END_HEADERS,
     END_STREAM,
@@ -55,10 +55,11 @@ class Stream(Exchange):
         "_queue",
         "_queued_bytes",
         "_unread_checks",
-        "bytes_since_window_update",
         "connection",
         "is_closed",
+        "is_credit_withheld",
         "is_request_complete",
+        "receive_window",
         "received_bytes",
         "stream_id",
         "window",
@@ -70,7 +71,8 @@ class Stream(Exchange):
         self.window = connection.initial_window
         """The remaining send window of this stream."""
         self.received_bytes = 0
-        self.bytes_since_window_update = 0
+        self.receive_window = limits.MESSAGE_START_BYTES
+        self.is_credit_withheld = False
         self.is_request_complete = False
         """Whether the client has sent END_STREAM."""
         self.is_closed = False
@@ -90,13 +92,23 @@ class Stream(Exchange):
         """Whether more than one frame of data is queued."""
         return self._queued_bytes > limits.MAX_FRAME_BYTES
 
+    def withhold_credit(self) -> None:
+        self.is_credit_withheld = True
+
+    def grant_credit(self) -> None:
+        self.is_credit_withheld = False
+        increment = limits.RECEIVE_WINDOW_BYTES - self.receive_window
+        if increment and not (self.is_closed or self.is_request_complete):
+            self.receive_window += increment
+            self.connection.write(pack_frame(FrameType.WINDOW_UPDATE, 0, self.stream_id, UINT32.pack(increment)))
+
     def set_partial_bytes(self, size: int) -> bool:
+        if self.is_credit_withheld:
+            return True  # The queue of its call has charged the start of the message.
         connection = self.connection
         connection.partial_message_bytes += size - self._partial_message_bytes
         self._partial_message_bytes = size
-        return connection.partial_message_bytes <= max(
-            limits.MAX_PARTIAL_MESSAGE_BYTES, limits.MIN_PARTIAL_MESSAGES * self.max_message_bytes
-        )
+        return connection.partial_message_bytes <= max(connection.buffers.memory.request_bytes, self.max_message_bytes)
 
     def send_headers(self, status: int, fields: HeaderFields) -> None:
         if not self.is_finished and not self._has_sent_headers:
@@ -160,7 +172,7 @@ class Stream(Exchange):
         if self.is_working:
             self.is_working = False
             if self.is_closed:
-                # A cancelled request now frees its slot in `MAX_CONCURRENT_CALLS`.
+                # A cancelled request now frees its slot in `max_calls`.
                 self.connection.cancelled_but_running_count -= 1
 
     def _finish_with(self, final_frame: bytes) -> None:
@@ -250,17 +262,18 @@ class Stream(Exchange):
         self.connection.update_charge()
 
 
-class Streams:
+class Streams(Connection):
     """The streams of one connection, and their shared state."""
 
     def __init__(self, write: Callable[[bytes], None], caller: Caller) -> None:
+        super().__init__(caller)
         self.buffers = SendBuffers()
         """The port replaces it with the account of all its connections."""
+        self.max_calls = limits.MIN_CONCURRENT_CALLS
         self.charged_bytes = 0
         """The part of `unsent_bytes` that `buffers` knows: all but what is about to be sent at once."""
         self.write = write
         """Sends bytes. They may be buffered, but are never dropped while the connection is open."""
-        self.caller = caller
         self.window = INITIAL_WINDOW_BYTES
         """The remaining send window of the connection."""
         self.initial_window = INITIAL_WINDOW_BYTES

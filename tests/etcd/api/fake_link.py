@@ -4,20 +4,17 @@ from h2.settings import SettingCodes
 
 from danube_raft.config import Config
 from danube_raft.etcd.api import front, messages
-from danube_raft.etcd.api.flow.call_queue import create_call_queues
-from danube_raft.etcd.api.flow.cpu_turns import CpuTurns
+from danube_raft.etcd.api.flow.call_queue import CallQueue
+from danube_raft.etcd.api.flow.cpu_queue import CpuQueue
 from danube_raft.etcd.api.flow.large_read_queue import LargeReads
 from danube_raft.etcd.api.flow.rejections import Rejections
 from danube_raft.flow.memory import MemoryAccount
+from danube_raft.wire.declarations import READ, WRITE
 from tests.support.etcd.http2_client import REQUEST, Client
 
 
-def create_open_queues(rejections):
-    """Call queues in which no call waits, so that they need no event loop."""
-    queues = create_call_queues(rejections, lambda: (0, 0), (0, 0))
-    for queue in queues.values():
-        queue._remaining_starts, queue._advance_soon = 10**9, lambda: None
-    return queues
+def create_call_queues(link):
+    return {kind: CallQueue(link.memory, link.rejections, 1 << 30) for kind in (READ, WRITE)}
 
 
 class FakeLink:
@@ -29,9 +26,9 @@ class FakeLink:
     def __init__(self):
         self.memory = MemoryAccount()
         self.rejections = Rejections()
-        self.call_queues = create_open_queues(self.rejections)
+        self.call_queues = create_call_queues(self)
         self.large_reads = LargeReads(self.memory)
-        self.cpu_turns = CpuTurns(())
+        self.cpu_queue = CpuQueue()
         self.one_way_requests = []
         self.watch_callbacks = []
         self.requests = []

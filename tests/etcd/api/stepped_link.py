@@ -1,12 +1,12 @@
 """Connects the etcd port's procedures to a stepped node, without sockets."""
 
-from danube_raft.etcd.api.flow.cpu_turns import CpuTurns
+from danube_raft.etcd.api.flow.cpu_queue import CpuQueue
 from danube_raft.etcd.api.flow.large_read_queue import LargeReads
 from danube_raft.etcd.api.flow.node_link import CONNECTION_LOST_REPLY
 from danube_raft.etcd.api.flow.rejections import Rejections
 from danube_raft.flow.memory import MemoryAccount
 from danube_raft.wire.client import REPLY_REQUEST_ID
-from tests.etcd.api.fake_link import create_open_queues
+from tests.etcd.api.fake_link import create_call_queues
 from tests.support.stepped.stepped_node import ENVELOPE
 
 
@@ -17,9 +17,9 @@ class SteppedLink:
         self.node = node
         self.memory = MemoryAccount()
         self.rejections = Rejections()
-        self.call_queues = create_open_queues(self.rejections)
+        self.call_queues = create_call_queues(self)
         self.large_reads = LargeReads(self.memory)
-        self.cpu_turns = CpuTurns(())
+        self.cpu_queue = CpuQueue()
         self.op_names = set()
         self._callbacks = {}
 

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from time import monotonic
 
 from danube_raft.etcd.api.flow.batch_window import BatchWindow
-from danube_raft.etcd.api.flow.pending_request import PendingRequest
-from danube_raft.wire.client import REPLY_STATUS, STATUS_OK, WireReply
 
 
 class Batcher:
@@ -14,43 +13,39 @@ class Batcher:
 
     def __init__(self, window: BatchWindow) -> None:
         self.window = window
-        self.held: dict[int, PendingRequest] = {}
-        self.pending_ids: set[int] = set()
-        """The requests without a response, whether they were sent or not."""
+        self.held: dict[int, tuple[bytes, bytes]] = {}
+        """The user and the packed request, by its ID."""
+        self.pending_count = 0
+        """The requests without a reply, whether they were sent or not."""
         self.timer: asyncio.Handle | None = None
         """Sends the held requests when the window closes."""
-        self.timed_request: PendingRequest | None = None
+        self.timed_id = 0
         """The request whose latency is being measured."""
         self._timed_since = 0.0
         self._was_timed_alone = False
 
-    def add(self, request: PendingRequest) -> None:
-        """Hold a new request."""
-        self.held[request.id] = request
-        self.pending_ids.add(request.id)
-
-    def remove(self, request: PendingRequest) -> None:
-        """Stop holding a request."""
-        del self.held[request.id]
-
-    def close_window(self, now: float) -> list[PendingRequest]:
+    def close_window(self) -> dict[int, tuple[bytes, bytes]]:
         """Open the next window, and remove and return the held requests."""
         if self.timer is not None:
             self.timer.cancel()
-        requests = list(self.held.values())
+            self.timer = None
+        requests = self.held
         self.held = {}
-        self.timer = None
 
-        self.window.record_in_flight(len(self.pending_ids))
-        self.window.record_batch(len(requests), now)
-        if requests and self.timed_request is None:
-            self.timed_request = requests[0]
+        now = monotonic()
+        is_alone = self.pending_count == 1
+        if self.window.target_size or not is_alone:
+            self.window.record_in_flight(self.pending_count)
+            self.window.record_batch(len(requests), now)
+        if requests and not self.timed_id:
+            self.timed_id = next(iter(requests))
             self._timed_since = now
-            self._was_timed_alone = len(self.pending_ids) == 1
+            self._was_timed_alone = is_alone
         return requests
 
-    def finish_timing(self, reply: WireReply, term: int, now: float) -> None:
-        """Record the response to `timed_request`."""
-        self.timed_request = None
-        if reply[REPLY_STATUS] == STATUS_OK:
-            self.window.record_latency(now - self._timed_since, term, self._was_timed_alone and not self.pending_ids)
+    def finish_timing(self, has_succeeded: bool, term: int) -> None:
+        """Record the reply to the timed request."""
+        self.timed_id = 0
+        if has_succeeded:
+            was_alone = self._was_timed_alone and not self.pending_count
+            self.window.record_latency(monotonic() - self._timed_since, term, was_alone)

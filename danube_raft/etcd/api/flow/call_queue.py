@@ -1,503 +1,332 @@
-"""The unary calls that wait before they start, if possible without being parsed (`grpc/held_requests.py`).
+"""The unary calls that wait for credit: for room in the window of the calls that the node is serving.
 
-A call waits while the window is full (`call_window.py`), or while the port has started enough calls in this event-loop
-iteration. Waiting and rejecting cost a small part of serving, so the port keeps reading its sockets in an overload, and
-the renewals behind the excess calls arrive in time. Reads and writes have a queue each, because they have different
-bottlenecks. Releases of locks have a third, because clients do not retry them, and keep renewing the lock's lease.
-Calls may overtake those of another queue, which is safe because a waiting call has no response yet.
+A waiting call is not parsed (`grpc/held_requests.py`), or has sent only the start of a long message. Waiting and
+rejecting thus cost a small part of serving, so the port keeps reading its sockets in an overload, and the renewals
+behind the excess calls arrive in time. Reads and writes have a queue each, because they have different bottlenecks.
 
 Invariants:
-- The calls of a connection start in the order in which their messages arrived. Connections take turns.
-- While the node cannot serve, the window is open. Calls that need no quorum, and redirects, must not wait for the rest.
-- A rejected call has had no effect, because it has never started.
-- A call is rejected only shortly before its deadline, after other calls were lost (`patience.py`), or if the port has
-  no memory for it.
-- Waiting calls get the memory that the requests of `NodeLink` leave, and a reserve for the connections with few calls.
-  Beyond that, new calls make waiting ones start, even if the window is full. The port then reads no faster than it
-  starts calls, so the rest of a burst stays with its client. After losses, or if `NodeLink` is almost full too, it
-  rejects the new calls instead.
+- The calls of a connection start in order. A rejected call has had no effect, because it has never started.
+- A call is rejected only if it is *late*, or if the account has no memory for it. It is late when less time is left
+  than the calls in flight take.
+- Once a call of a connection was late, its other calls are late after a quarter of their timeout, for a while.
+  In a lasting overload, every call would otherwise be served at the last moment.
+- A user with less than an equal share of the window may always start a call, so the load can reach twice the limit.
+  The calls in flight may be slow, or belong to a client that has stopped sending.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
 from collections import OrderedDict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from itertools import islice
 from time import monotonic
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
-from danube_raft.etcd.api.flow.call_window import CallWindow, Slot
-from danube_raft.etcd.api.flow.patience import Patience, get_timeout_ms
 from danube_raft.etcd.api.flow.rejections import Rejections
-from danube_raft.etcd.grpc.call import TOO_MANY_REQUESTS, Rpc, Status, encode_error
-from danube_raft.etcd.grpc.exchange import Exchange, ignore
+from danube_raft.etcd.grpc.call import TOO_MANY_REQUESTS, Status, encode_error
+from danube_raft.etcd.grpc.exchange import Connection
+from danube_raft.etcd.grpc.headers import Headers
 from danube_raft.etcd.grpc.held_requests import HeldRequest, HoldingConnection
-from danube_raft.etcd.grpc.limits import MAX_CONCURRENT_CALLS
-from danube_raft.kv.fair_share import can_use_reserve
-from danube_raft.wire.declarations import READ, WRITE
+from danube_raft.flow.memory import MemoryAccount
+from danube_raft.flow.queue import FairQueue
+from danube_raft.flow.ticket import REQUEST_OVERHEAD_BYTES, Ticket
+from danube_raft.flow.window import Window
+from danube_raft.node.system.host import cpu_times
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
-RELEASE: Final = "release"
-"""The kind of the calls that release a lock or a leadership."""
+MIN_WINDOW_BYTES: Final = 256 * REQUEST_OVERHEAD_BYTES
+"""A node that is short of CPU needs large batches, so fewer calls would not complete sooner."""
+INITIAL_WINDOW_BYTES: Final = 4 * MIN_WINDOW_BYTES
+TARGET_LATENCY_S: Final = 0.6
+MAX_BUSY_FRACTION: Final = 0.3
+"""If this process is busy for less of the time, its calls wait for a disk, a link or the kv-server's own queues. A
+small window would then only leave those idle."""
+SHORT_WAIT_FRACTION: Final = 0.25
+SHORT_WAIT_DURATION_S: Final = 15.0
+"""Clients that retry at once would otherwise keep the waits short forever, even if longer ones served them all."""
+MIN_MARGIN_S: Final = 0.05
+"""A call is rejected at least this long before its deadline, so that its client learns that it has had no effect."""
+HELD_OVERHEAD_BYTES: Final = 400
+"""The memory of a waiting call, besides its `message_bytes`."""
+TIME_SLICE_S: Final = 0.003
+"""After starting calls for this long, the port reads its sockets again."""
+BYTES_PER_TURN: Final = 16 * REQUEST_OVERHEAD_BYTES
+SWEEP_INTERVAL_S: Final = 0.1
+MAX_LINES_PER_SWEEP: Final = 256
+
 _REJECTION_BLOCK: Final = encode_error(Status.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS)
 
-STARTS_PER_ITERATION: Final = 128
-"""With much more, the port would start all that one read returns, and an overload would stay in the sockets."""
-CAUGHT_UP_S: Final = 0.05
-"""An iteration with few calls shows that the sockets are empty. For this long, a burst need not pay for waiting."""
-STARTS_PER_BUSY_ITERATION: Final = 8
-"""Applies if many calls have arrived in the iteration, or had piled up in a socket. Reading then gets most time."""
-BUSY_ARRIVAL_COUNT: Final = 128
-MAX_STARTS_PER_ITERATION: Final = 1_024
-"""Each waiting connection adds a start, up to this total, so that each system call carries several calls."""
-CONGESTION_COUNT: Final = 256
-"""With more waiting calls than this, the port is congested. Fewer wait only for the next iteration or two."""
-LARGE_LOAD: Final = 1_024
-"""Large calls exhaust the node's CPU time before any must wait for the port, so such a load is a sign of its own."""
-CALL_OVERHEAD_BYTES: Final = 200
-"""What a waiting call is charged in addition to its message."""
-MAX_EXEMPT_MESSAGE_BYTES: Final = 4_096
-"""A connection without waiting calls may exceed the limits by this much, so that a full queue shuts out no client."""
-STREAM_LIMIT_COUNT: Final = MAX_CONCURRENT_CALLS * 3 // 4
-WAITING_CALLS_AT_STREAM_LIMIT: Final = MAX_CONCURRENT_CALLS // 8
-"""A client at its limit of streams queues the calls itself, and in an overload sends each when it is too late. If a
-connection loses calls with about that many in flight, only this many may wait, so that the client's queue drains."""
-SWEEP_INTERVAL_S: Final = 0.1
-MAX_CONNECTIONS_PER_SWEEP: Final = 64
-"""The others are checked when they send a call, and at their turn."""
-DEADLINE_MARGIN_FRACTION: Final = 0.04
-MAX_DEADLINE_MARGIN_MS: Final = 250
-"""A call is rejected this long before its deadline, so that its client learns that it has had no effect."""
+
+class OpenCall(NamedTuple):
+    """A waiting call that has a handler already, as every call of the JSON gateway and every long message does."""
+
+    start: Callable[[], None]
+    reject: Callable[[], None]
+    connection: Connection
+    key: int
+    """Negative, and so unlike a stream ID."""
+    headers: Headers
+    arrived_at: float
+    message_bytes: int
+    """The memory that it holds."""
 
 
-class ParsedCall:
-    """A call that waits although it has been parsed, as every call of the JSON gateway is."""
-
-    def __init__(self, call: Rpc, start: Callable[[], None]) -> None:
-        exchange = call.exchange
-        self.key = -id(self)
-        """Differs from every stream ID."""
-        self.connection = exchange.connection
-        self.headers = exchange.headers
-        self.arrived_at = exchange.arrived_at
-        self.message_bytes = exchange.message_bytes
-        self.host = exchange.caller.host
-        self._call = call
-        self._start = start
-
-    def wait_in(self, queue: CallQueue) -> None:
-        """Add the call to a queue, from which its client may cancel it."""
-
-        def cancel() -> None:
-            queue.withdraw(self)
-            self._call.finish(status=Status.CANCELLED, text="context canceled")
-
-        self._call.exchange.on_close = cancel
-        queue.add(self.connection, {self.key: self}, self.message_bytes)
-
-    def start(self) -> None:
-        """Serve the call."""
-        self._call.exchange.on_close = ignore
-        self._start()
-
-    def reject(self) -> None:
-        """Fail the call."""
-        self._call.exchange.on_close = ignore
-        self._call.finish(status=Status.RESOURCE_EXHAUSTED, text=TOO_MANY_REQUESTS)
+WaitingCall: TypeAlias = HeldRequest | OpenCall
 
 
-WaitingCall: TypeAlias = HeldRequest | ParsedCall
+class _Line(OrderedDict[int, WaitingCall]):
+    """The waiting calls of a connection, by their keys."""
 
-
-class WaitingCalls(OrderedDict[int, WaitingCall]):
-    """The calls of a connection, by their keys."""
-
-    has_reached_stream_limit = False
-    size_bytes = 0
-
-
-def _is_about_to_expire(call: WaitingCall, now: float) -> bool:
-    timeout_ms = get_timeout_ms(call)
-    margin_ms = min(DEADLINE_MARGIN_FRACTION * timeout_ms, MAX_DEADLINE_MARGIN_MS)
-    return 1_000 * (now - call.arrived_at) >= timeout_ms - margin_ms
-
-
-class StartedCall(Slot):
-    """A call in the window of a queue."""
-
-    __slots__ = ("queue",)
-
-    queue: CallQueue
-
-
-def create_call_queues(
-    rejections: Rejections, measure_free_space: Callable[[], tuple[int, int]], reserve: tuple[int, int]
-) -> dict[str, CallQueue]:
-    """The queues of one port, by the kind of their calls."""
-    return {kind: CallQueue(rejections, measure_free_space, reserve) for kind in (READ, WRITE, RELEASE)}
+    user: Hashable
+    connection: Connection
+    late_timeout_ms = 0
+    """The timeout of the last call that was late. Calls with a far longer one may still wait."""
+    short_waits_until = 0.0
 
 
 class CallQueue:
-    """The waiting and the started calls of one kind.
+    """The waiting and the started calls of one kind. `max_bytes` is what the kv-server has room for."""
 
-    `measure_free_space` returns how many more calls, and how many more bytes, may wait in the port. `reserve` has the
-    calls and bytes beyond that (`kv/fair_share.py`).
-    """
-
-    def __init__(
-        self,
-        rejections: Rejections,
-        measure_free_space: Callable[[], tuple[int, int]],
-        reserve: tuple[int, int] = (0, 0),
-    ) -> None:
-        self.window = CallWindow()
+    def __init__(self, memory: MemoryAccount, rejections: Rejections, max_bytes: int) -> None:
+        self.window = Window(INITIAL_WINDOW_BYTES, MIN_WINDOW_BYTES, max_bytes)
+        self.lines: OrderedDict[Connection, _Line] = OrderedDict()
+        """No line is empty."""
+        self.find_user: Callable[[Connection, Headers], Hashable] = lambda connection, _: connection.id
         self.can_node_serve: Callable[[], bool] = lambda: True
-        self.has_waiting_replies: Callable[[], bool] = lambda: False
-        """Whether started calls wait for the port to translate their replies."""
-        self.is_link_almost_full: Callable[[], bool] = lambda: False
-        self._patience = Patience()
+        self._memory = memory
         self._rejections = rejections
-        self._measure_free_space = measure_free_space
-        self._reserve_count, self._reserve_bytes = reserve
-
-        self._calls_by_connection: OrderedDict[object, WaitingCalls] = OrderedDict()
-        """In the order of their turns. No connection's calls are empty."""
-        self._connections_with_arrivals: dict[object, None] = {}
-        self._arrival_count = 0
-        """The calls that these connections have added in this iteration."""
-        self._connections_below_share: OrderedDict[object, None] = OrderedDict()
-        """The connections that may have fallen below their share of the window."""
-
-        self.waiting_count = 0
-        self.waiting_bytes = 0
-        self._max_waiting_count = 0
-        self._max_waiting_bytes = 0
-
-        self._remaining_starts = STARTS_PER_ITERATION
-        self._busy_at_remaining_starts = 0
-        """The iteration is busy if `_remaining_starts` falls to this."""
-        self._is_behind = False
-        """Whether a call of this iteration had piled up in a socket."""
-        self._caught_up_until = 0.0
+        self._order: FairQueue[_Line] = FairQueue()
+        """Each line once. One that has become empty stays until its turn."""
+        self._load_by_user: dict[Hashable, int] = {}
         self._is_starting = False
-        """Whether a call is leaving the queue, so that it must not wait again once it is parsed."""
+        """Whether a call is leaving the queue, so that it must not wait again."""
+
+        self._timed_ticket: Ticket | None = None
+        self._timed_since = 0.0
+        self._timed_load = 0
+        self._latency_s = 0.0
+        self._has_spare_cpu = False
+        self._cpu_sample = 0.0, 0
         self._advance_handle: asyncio.Handle | None = None
         self._sweep_timer: asyncio.TimerHandle | None = None
 
-    # ---------------------------------------------------------------- waiting calls
+    # ---------------------------------------------------------------- arriving
 
-    def must_wait(self, connection: object) -> bool:
-        """Whether a new call of this connection must be added, instead of starting now."""
-        if self._is_starting:
+    def must_wait(self, connection: Connection, headers: Headers, message_bytes: int) -> bool:
+        """Whether a new call must be added, instead of starting now."""
+        if self._is_starting or (not self.lines and self.window.used < self.window.limit):
             return False
-        if connection in self._calls_by_connection or self._remaining_starts <= 0:
+        if connection in self.lines:
             return True
-        window = self.window
-        if not self._calls_by_connection and (window.load < window.limit or not self._is_window_full()):
-            return False
-        return not window.is_below_share(connection, len(self._calls_by_connection))
+        return not self._is_within_share(self.find_user(connection, headers), message_bytes)
 
-    def _is_window_full(self) -> bool:
-        """Whether only the connections below their share may start a call."""
-        if self.window.load < self.window.limit:
-            return False
-        if self.can_node_serve():
-            return True
-        self.window.reset()
-        return False
+    def _is_within_share(self, user: Hashable, message_bytes: int) -> bool:
+        load = self._load_by_user.get(user, 0)
+        user_count = max(len(self._load_by_user), len(self._order.items_by_user)) + (0 if load else 1)
+        return (load + message_bytes + REQUEST_OVERHEAD_BYTES) * user_count <= self.window.limit
 
-    def submit(self, connection: HoldingConnection, calls: Mapping[int, HeldRequest], message_bytes: int) -> None:
+    def submit(self, connection: HoldingConnection, calls: dict[int, HeldRequest], message_bytes: int) -> None:
         """Start the calls of a connection that need not wait, and add the others."""
-        if connection.is_behind:
-            self._is_behind = True
-        for started_count, call in enumerate(calls.values()):
-            if self.must_wait(connection):
-                if started_count:
-                    message_bytes -= sum(started.message_bytes for started in islice(calls.values(), started_count))
-                    calls = dict(islice(calls.items(), started_count, None))
-                self.add(connection, calls, message_bytes)
+        for key in tuple(calls):
+            call = calls[key]
+            if self.must_wait(connection, call.headers, call.message_bytes):
+                self.add(calls, message_bytes)
                 return
+            del calls[key]
+            message_bytes -= call.message_bytes
             call.holder.start(call)
 
-    def add(self, connection: object, calls: Mapping[int, WaitingCall], message_bytes: int) -> None:
-        """Add calls of a connection. Without memory for them, start waiting calls or reject the new ones."""
-        if self._advance_handle is None:
-            self._advance_soon()
-        if not self._connections_with_arrivals:
-            self._update_limits()
-        self._connections_with_arrivals[connection] = None
-        self._arrival_count += len(calls)
-
-        waiting_calls = self._calls_by_connection.get(connection)
-        is_full = self.waiting_count >= self._max_waiting_count or self.waiting_bytes >= self._max_waiting_bytes
-        is_exempt = waiting_calls is None and message_bytes <= MAX_EXEMPT_MESSAGE_BYTES
-        size_bytes = message_bytes + CALL_OVERHEAD_BYTES * len(calls)
-        lacks_room = is_full and not is_exempt and not self._fits_reserve(waiting_calls, len(calls), size_bytes)
-        now = monotonic()
-        if lacks_room and (
-            self.is_link_almost_full() or self._patience.estimate_s(next(iter(calls.values())), now) < math.inf
-        ):
+    def add(self, calls: Mapping[int, WaitingCall], message_bytes: int) -> None:
+        """Add calls of one connection, or reject them if the account has no memory for them."""
+        first_call = next(iter(calls.values()))
+        connection = first_call.connection
+        line = self.lines.get(connection)
+        user = self.find_user(connection, first_call.headers) if line is None else line.user
+        if not self._memory.try_hold(user, message_bytes + HELD_OVERHEAD_BYTES * len(calls)):
             self._reject(list(calls.values()))
             return
 
-        self._patience.record_arrival(not self.waiting_count, now)
-        if waiting_calls is None:
-            waiting_calls = self._calls_by_connection[connection] = WaitingCalls()
-            self._connections_below_share[connection] = None
-        waiting_calls.update(calls)
-        waiting_calls.size_bytes += size_bytes
-        self.waiting_count += len(calls)
-        self.waiting_bytes += size_bytes
-        if lacks_room:
-            self._make_room(len(calls), size_bytes, now)
-
-    def _fits_reserve(self, waiting_calls: WaitingCalls | None, count: int, size_bytes: int) -> bool:
-        held_count, held_bytes = (0, 0) if waiting_calls is None else (len(waiting_calls), waiting_calls.size_bytes)
-        free_count = self._max_waiting_count + self._reserve_count - self.waiting_count
-        free_bytes = self._max_waiting_bytes + self._reserve_bytes - self.waiting_bytes
-        return can_use_reserve(free_count, held_count, count) and can_use_reserve(free_bytes, held_bytes, size_bytes)
-
-    def _update_limits(self) -> None:
-        free_count, free_bytes = self._measure_free_space()
-        self._max_waiting_count = self.waiting_count + free_count
-        self._max_waiting_bytes = self.waiting_bytes + free_bytes
+        if line is None:
+            line = self.lines[connection] = _Line()
+            line.user = user
+            line.connection = connection
+            self._order.push(user, connection.id, line)
+            self._schedule()
+        line.update(calls)
 
     def withdraw(self, call: WaitingCall) -> None:
         """Remove a call that its client has cancelled. It is not here if an exception has interrupted `submit`."""
-        if call.key in self._calls_by_connection.get(call.connection, ()):
-            self._remove([call])
-            self._patience.record_loss(call, None, monotonic())
+        line = self.lines.get(call.connection)
+        if line is None or call.key not in line:
+            return
+        self._remove(line, [call])
+        # The client's clock started before the arrival, so it may give up before the call seems late.
+        now = monotonic()
+        if 1_000 * (now - call.arrived_at) > (1 - SHORT_WAIT_FRACTION) * _get_timeout_ms(call):
+            _shorten_waits(line, call, now)
 
-    def _remove(self, removed_calls: list[WaitingCall]) -> None:
-        """Remove calls of one connection."""
-        connection = removed_calls[0].connection
-        calls = self._calls_by_connection[connection]
-        size_bytes = CALL_OVERHEAD_BYTES * len(removed_calls)
-        for call in removed_calls:
-            del calls[call.key]
+    def _remove(self, line: _Line, calls: Sequence[WaitingCall]) -> None:
+        size_bytes = HELD_OVERHEAD_BYTES * len(calls)
+        for call in calls:
+            del line[call.key]
             size_bytes += call.message_bytes
-        self.waiting_count -= len(removed_calls)
-        self.waiting_bytes -= size_bytes
-        calls.size_bytes -= size_bytes
-        if not calls:
-            del self._calls_by_connection[connection]
-            self._connections_below_share.pop(connection, None)
+        self._memory.release(line.user, size_bytes)
+        if not line:
+            del self.lines[line.connection]
 
-    # ---------------------------------------------------------------- starting
+    # ---------------------------------------------------------------- starting and rejecting
 
-    def _advance_soon(self) -> None:
-        self._advance_handle = asyncio.get_running_loop().call_soon(self._advance)
+    def _schedule(self) -> None:
+        loop = asyncio.get_running_loop()
+        if self._advance_handle is None and self.window.used < self.window.limit:
+            self._advance_handle = loop.call_soon(self._advance)
+        if self._sweep_timer is None:
+            self._sweep_timer = loop.call_later(SWEEP_INTERVAL_S, self._sweep)
 
     def _advance(self) -> None:
-        """Reject the calls that new calls have displaced, and start as many as this iteration allows."""
-        self._advance_handle = None
+        """Give the lines their turns, while the window has room."""
+        window = self.window
         now = monotonic()
-        connections_with_arrivals = self._connections_with_arrivals
-        self._connections_with_arrivals = {}
-        if self._patience.evidence_by_class:
-            for connection in connections_with_arrivals:
-                self._reject_late_calls(connection, now)
-
-        self._grant_starts(now)
+        ends_at = now + TIME_SLICE_S
         try:
-            while self._remaining_starts > 0 and (connection := self._select_connection()) is not None:
-                self._start_next_call(connection, now)
+            while self._order.items_by_user and window.used < window.limit and now < ends_at:
+                self._take_turn(self._order.pop(), now)
+                now = monotonic()
         finally:
-            self._is_starting = False
-            if self._remaining_starts <= 0 and self._advance_handle is None:
-                self._advance_soon()
-            if self._calls_by_connection and self._sweep_timer is None:
-                self._sweep_timer = asyncio.get_running_loop().call_later(SWEEP_INTERVAL_S, self._sweep)
+            self._advance_handle = None
+            if self._order.items_by_user:
+                self._schedule()
 
-    def _grant_starts(self, now: float) -> None:
-        """Set how many calls may start in the next iteration, from the input of the last one."""
-        is_busy = self._is_behind or self._arrival_count > BUSY_ARRIVAL_COUNT
-        start_count = (STARTS_PER_BUSY_ITERATION if is_busy else STARTS_PER_ITERATION) + len(self._calls_by_connection)
-        if not (self._calls_by_connection or self._patience.evidence_by_class):
-            if not is_busy and self._remaining_starts > self._busy_at_remaining_starts:
-                self._caught_up_until = now + CAUGHT_UP_S
-            if now < self._caught_up_until:
-                start_count = MAX_STARTS_PER_ITERATION
-
-        self._is_behind = False
-        self._arrival_count = 0
-        self._remaining_starts = min(start_count, MAX_STARTS_PER_ITERATION)
-        self._busy_at_remaining_starts = max(0, self._remaining_starts - BUSY_ARRIVAL_COUNT)
-
-    def _select_connection(self) -> object:
-        """Return the connection whose turn it is, or None if no call may start."""
-        waiting_connections = self._calls_by_connection
-        if not waiting_connections:
-            return None
-        if not self._is_window_full():
-            return self._take_turn()
-
-        while self._connections_below_share:
-            connection, _ = self._connections_below_share.popitem(last=False)
-            if self.window.is_below_share(connection, len(waiting_connections)):
-                self._connections_below_share[connection] = None
-                return connection
-        return None
-
-    def _take_turn(self) -> object:
-        connection = next(iter(self._calls_by_connection))
-        self._calls_by_connection.move_to_end(connection)
-        return connection
-
-    def _make_room(self, count: int, size_bytes: int, now: float) -> None:
-        """Start calls until the calls and bytes that were just added are freed or fit the limits.
-
-        This keeps the window full, so a connection that got no turns here could starve.
-        """
-        max_count = max(self.waiting_count - count, self._max_waiting_count)
-        max_bytes = max(self.waiting_bytes - size_bytes, self._max_waiting_bytes)
+    def _take_turn(self, line: _Line, now: float) -> None:
+        window = self.window
+        used_before = window.used
         try:
-            while self._calls_by_connection and (self.waiting_count > max_count or self.waiting_bytes > max_bytes):
-                self._start_next_call(self._take_turn(), now)
+            self._reject_late_calls(line, now)
+            for call in list(islice(line.values(), BYTES_PER_TURN // REQUEST_OVERHEAD_BYTES)):
+                self._start(line, call)
+                if window.used >= min(window.limit, used_before + BYTES_PER_TURN):
+                    break
         finally:
-            self._is_starting = False
+            if line:
+                self._order.push(line.user, line.connection.id, line)
+            self._order.charge(max(window.used - used_before, REQUEST_OVERHEAD_BYTES))
 
-    def _start_next_call(self, connection: object, now: float) -> None:
-        remaining_starts = self._remaining_starts - 1
-        call = next(iter(self._calls_by_connection[connection].values()))
-        if self._patience.evidence_by_class or _is_about_to_expire(call, now):
-            self._reject_late_calls(connection, now)
-
-        if (calls := self._calls_by_connection.get(connection)) is not None:
-            call = next(iter(calls.values()))
-            self._remove([call])
-            self._is_starting = True
+    def _start(self, line: _Line, call: WaitingCall) -> None:
+        self._remove(line, (call,))
+        self._is_starting = True
+        try:
             if isinstance(call, HeldRequest):
                 call.holder.start(call)
             else:
                 call.start()
+        finally:
             self._is_starting = False
-        # A turn counts once, whether its call has entered the window or has failed before.
-        self._remaining_starts = remaining_starts
 
-    # ---------------------------------------------------------------- rejecting
+    def _start_within_share(self, line: _Line, now: float) -> None:
+        self._reject_late_calls(line, now)
+        if line and self._is_within_share(line.user, (call := next(iter(line.values()))).message_bytes):
+            self._start(line, call)
 
     def _sweep(self) -> None:
+        """Look after the lines while no call completes, and so none has a turn."""
         self._sweep_timer = None
         now = monotonic()
-        for connection in list(islice(self._calls_by_connection, MAX_CONNECTIONS_PER_SWEEP)):
-            self._reject_late_calls(connection, now)
-        if self._advance_handle is None:
-            self._advance()
+        self._sample_cpu(now)
+        if self._has_spare_cpu or not self.can_node_serve():
+            self.window.adapt(self.window.used, TARGET_LATENCY_S / 2, TARGET_LATENCY_S)
 
-    def _reject_late_calls(self, connection: object, now: float) -> None:
-        """Reject a connection's oldest calls, up to the first that may still wait."""
-        calls = self._calls_by_connection.get(connection)
-        if calls is None:
-            return
-        newest_call = next(reversed(calls.values()))
-        if len(calls) + self.window.get_load(connection) >= STREAM_LIMIT_COUNT:
-            calls.has_reached_stream_limit = True
-        excess_count = len(calls) - WAITING_CALLS_AT_STREAM_LIMIT if calls.has_reached_stream_limit else 0
+        if self._order.items_by_user:
+            self._schedule()
+        for line in list(islice(self.lines.values(), MAX_LINES_PER_SWEEP)):
+            self.lines.move_to_end(line.connection)
+            self._start_within_share(line, now)
 
-        late_calls: list[WaitingCall] = []
-        timeout_class = 0
-        max_wait_fraction = math.inf
-        for call in calls.values():
-            # This is `get_timeout_ms` without a call, because the loop visits every rejected call.
+    def _reject_late_calls(self, line: _Line, now: float) -> None:
+        """Reject the oldest calls of a line, up to the first that may still wait."""
+        margin_s = max(self._latency_s, MIN_MARGIN_S)
+        late_calls = []
+        for call in line.values():
+            # This loop visits every rejected call, so it calls no function.
             timeout_ms = call.headers.timeout_ms or MAX_REQUEST_DURATION_MS
-            if timeout_ms.bit_length() != timeout_class:
-                timeout_class = timeout_ms.bit_length()
-                max_wait_fraction = self._patience.find_max_wait_fraction(call, len(calls), newest_call, now)
-
-            is_excess = excess_count > 0 and max_wait_fraction < math.inf
-            is_too_old = 1_000 * (now - call.arrived_at) > max_wait_fraction * timeout_ms
-            if not (is_excess or is_too_old):
-                if not _is_about_to_expire(call, now):
+            age_s = now - call.arrived_at
+            if age_s < SHORT_WAIT_FRACTION * timeout_ms / 1_000:
+                break
+            if now >= line.short_waits_until or timeout_ms > 2 * line.late_timeout_ms:
+                if age_s < timeout_ms / 1_000 - min(margin_s, SHORT_WAIT_FRACTION * timeout_ms / 1_000):
                     break
-                self._patience.record_loss(call, None, now)
+                _shorten_waits(line, call, now)
             late_calls.append(call)
-            excess_count -= 1
 
         if late_calls:
-            self._remove(late_calls)
-            self._patience.record_rejection(late_calls[0], now)
+            self._remove(line, late_calls)
             self._reject(late_calls)
 
     def _reject(self, calls: Sequence[WaitingCall]) -> None:
         """Reject calls of one connection that are not in the queue."""
+        self._rejections.record(calls[0].connection.caller.host, len(calls))
         held_requests = [call for call in calls if type(call) is HeldRequest]
         if held_requests:
-            first_request = held_requests[0]
-            self._rejections.record(first_request.connection.caller.host, len(held_requests))
-            first_request.holder.reject([request.key for request in held_requests], _REJECTION_BLOCK)
-
+            held_requests[0].holder.reject([request.key for request in held_requests], _REJECTION_BLOCK)
         if len(held_requests) < len(calls):
             for call in calls:
-                if isinstance(call, ParsedCall):
-                    self._rejections.record(call.host)
+                if isinstance(call, OpenCall):
                     call.reject()
 
     # ---------------------------------------------------------------- started calls
 
-    def enter(self, exchange: Exchange) -> StartedCall:
+    def enter(self, ticket: Ticket) -> None:
         """Add a call that starts now to the window. `leave` must follow."""
-        self._remaining_starts -= 1
-        is_single_call = not self.window.load and self._remaining_starts > 0
-        if not is_single_call and self._advance_handle is None and not self._is_starting:
-            self._advance_soon()
-        slot = StartedCall()
-        slot.queue = self
-        self.window.enter(slot, exchange, monotonic())
-        return slot
+        user, _, _, cost = ticket
+        loads = self._load_by_user
+        loads[user] = loads[user] + cost if user in loads else cost
+        self.window.used += cost
+        if self._timed_ticket is None and self.window.used >= MIN_WINDOW_BYTES:
+            self._timed_ticket = ticket
+            self._timed_since = monotonic()
+            self._timed_load = self.window.used
 
-    def leave(self, slot: Slot, has_succeeded: bool, is_lost: bool) -> None:
-        """Remove a started call from the window. It `has_succeeded` if the node has served it, even with an error."""
-        now = monotonic()
-        exchange = slot.exchange
-        patience = self._patience
-        if has_succeeded and patience.evidence_by_class:
-            patience.record_success(exchange, now)
+    def leave(self, ticket: Ticket, has_completed: bool) -> None:
+        """Remove a call from the window. Unless it `has_completed`, its latency says nothing about the load."""
+        user, _, _, cost = ticket
+        self.window.used -= cost
+        self._load_by_user[user] -= cost
+        if not self._load_by_user[user]:
+            del self._load_by_user[user]
 
-        was_timed = self.window.leave(slot, has_succeeded, now)
-        may_adapt = self.waiting_count or patience.evidence_by_class or self.window.limit < math.inf
-        if was_timed and may_adapt and (has_succeeded or is_lost):
-            self._adapt_window(slot, now, has_succeeded=has_succeeded)
+        if ticket is self._timed_ticket:
+            self._timed_ticket = None
+            if has_completed:
+                self._adapt(monotonic())
+        if self.lines and self._advance_handle is None:
+            self._schedule()
 
-        if self._calls_by_connection:
-            if exchange.connection in self._calls_by_connection:
-                self._connections_below_share[exchange.connection] = None
-            if self._advance_handle is None:
-                self._advance_soon()
+    def _adapt(self, now: float) -> None:
+        self._latency_s = max(now - self._timed_since, MIN_MARGIN_S)
+        self._sample_cpu(now)
+        if self._latency_s <= TARGET_LATENCY_S or not self._has_spare_cpu:
+            self.window.adapt(self._timed_load, self._latency_s, TARGET_LATENCY_S)
 
-    def _adapt_window(self, slot: Slot, now: float, *, has_succeeded: bool) -> None:
-        patience_s = self._patience.estimate_s(slot.exchange, now)
-        if self._is_congested(patience_s):
-            self.window.adapt(slot, patience_s, now, has_succeeded=has_succeeded)
-        else:
-            self.window.reset()
-
-    def _is_congested(self, patience_s: float) -> bool:
-        return self.waiting_count > CONGESTION_COUNT or patience_s < math.inf
-
-    def record_later_wait(self) -> None:
-        """Record that a started call waits in the backlog or the reply queue."""
-        self._patience.record_arrival(was_queue_empty=False, now=monotonic())
-
-    def record_node_full(self, slot: Slot, backlog_count: int) -> None:
-        """Record that the node has rejected a request of this call, which now waits with that many in the backlog."""
-        self.record_later_wait()
-        now = monotonic()
-        if self._is_congested(self._patience.estimate_s(slot.exchange, now)):
-            self.window.record_node_full(backlog_count * slot.load, now)
-
-    def record_loss(self, slot: StartedCall) -> None:
-        """Record that a started call has expired, or was cancelled."""
-        now = monotonic()
-        is_node_overloaded = self.window.load > LARGE_LOAD and not self.window.has_spare_cpu(now)
-        # Otherwise the call was lost to an outage or to its client, and no rejection would help.
-        if self.waiting_count or is_node_overloaded or self.has_waiting_replies():
-            self._patience.record_loss(slot.exchange, slot.started_at, now)
+    def _sample_cpu(self, now: float) -> None:
+        sampled_at, sampled_busy_ns = self._cpu_sample
+        if now >= sampled_at + 2 * SWEEP_INTERVAL_S:
+            busy_ns = sum(cpu_times())
+            self._cpu_sample = now, busy_ns
+            # A long interval may consist mostly of idle time before the load.
+            is_recent = now < sampled_at + 2 * TARGET_LATENCY_S + self._latency_s
+            self._has_spare_cpu = is_recent and busy_ns - sampled_busy_ns < MAX_BUSY_FRACTION * (now - sampled_at) * 1e9
 
     def close(self) -> None:
         """Start no more calls."""
         for handle in (self._advance_handle, self._sweep_timer):
             if handle is not None:
                 handle.cancel()
+
+
+def _get_timeout_ms(call: WaitingCall) -> int:
+    return call.headers.timeout_ms or MAX_REQUEST_DURATION_MS
+
+
+def _shorten_waits(line: _Line, late_call: WaitingCall, now: float) -> None:
+    line.late_timeout_ms = _get_timeout_ms(late_call)
+    line.short_waits_until = now + SHORT_WAIT_DURATION_S

@@ -13,20 +13,25 @@ in one message or in consecutive messages.
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Container, Generator, Iterator
+from collections.abc import Callable, Container, Generator, Iterable, Iterator
+from functools import partial
 from typing import Final
 
 import msgpack
 
-from danube_raft.etcd.api.flow.reply_queue import MAX_IMMEDIATE_REPLY_BYTES
 from danube_raft.wire import codec
 from danube_raft.wire.client import REPLY_REQUEST_ID, REPLY_STATUS, WireReply
 
+MAX_IMMEDIATE_REPLY_BYTES: Final = 2 << 10
+"""A smaller reply costs about as much as receiving its request, which `grpc/port.py` rations by connection."""
 _REPLY_HEADER_BYTES: Final = 2
 """A reply has fewer than 16 fields and a version below 128, so each takes one byte."""
 _UINT_SIZE_BY_FIRST_BYTE: Final = {**dict.fromkeys(range(0x80), 1), 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
 """The size of an unsigned integer in MessagePack, by its first byte."""
 MAX_COPIED_BODY_BYTES = 4 << 20
+
+
+decode_reply: Final[Callable[[bytes | memoryview], WireReply]] = partial(msgpack.unpackb, use_list=False, max_ext_len=0)
 
 
 def read_request_id(reply: memoryview) -> int:
@@ -38,7 +43,7 @@ def read_request_id(reply: memoryview) -> int:
 class ReplyDecoder:
     """A large reply is first offered to `try_defer`, and is not decoded if that takes it.
 
-    `decode` does not yield such a reply. `node_link.py` decodes it when it leaves the `ReplyQueue`.
+    `decode` does not yield such a reply. `node_link.py` decodes it when it leaves the `CpuQueue`.
     """
 
     def __init__(self, watch_ids: Container[int], try_defer: Callable[[memoryview], bool]) -> None:
@@ -49,8 +54,19 @@ class ReplyDecoder:
         self._last_frame: WireReply | None = None
         """The previous reply, if it was for a watch."""
 
-    def decode(self, body: bytes) -> Iterator[WireReply]:
-        """Yield the replies in a message."""
+    def decode(self, body: bytes) -> Iterable[WireReply]:
+        """Return the replies in a message."""
+        if self._last_frame is None and len(body) <= MAX_IMMEDIATE_REPLY_BYTES:
+            try:
+                reply = decode_reply(body)
+            except msgpack.ExtraData:
+                pass
+            else:
+                if reply[REPLY_REQUEST_ID] not in self._watch_ids:
+                    return (reply,)
+        return self._decode_each(body)
+
+    def _decode_each(self, body: bytes) -> Iterator[WireReply]:
         offset = 0
         body_length = len(body)
         view = memoryview(body)
@@ -76,7 +92,7 @@ class ReplyDecoder:
 
             if offset - start_offset > MAX_IMMEDIATE_REPLY_BYTES and self._try_defer(view[start_offset:offset]):
                 continue
-            reply = msgpack.unpackb(view[start_offset:offset], use_list=False, max_ext_len=0)
+            reply = decode_reply(view[start_offset:offset])
 
             if reply[REPLY_REQUEST_ID] in self._watch_ids:
                 id_offset = start_offset + _REPLY_HEADER_BYTES

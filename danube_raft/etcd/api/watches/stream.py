@@ -17,7 +17,6 @@ from typing import Any, Final
 
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.client import Client
-from danube_raft.etcd.api.flow.client_ids import assign_client_id
 from danube_raft.etcd.api.records import HEADER_IDS
 from danube_raft.etcd.api.watches.encoding import encode_header
 from danube_raft.etcd.api.watches.progress import ProgressNotifier
@@ -48,7 +47,7 @@ class WatchStream:
         self.client = client
         self.call = call
         self.buffers = client.link.large_reads.buffers
-        self.connection_id = assign_client_id(call.exchange.connection)
+        self.connection_id = call.exchange.connection.id
         self.share_holder = find_user(client, self.connection_id)
         self.is_closed = False
         self.start_limiter = start_limiter_for_link(client.link)
