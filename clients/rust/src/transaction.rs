@@ -2,9 +2,9 @@
 
 use rmpv::Value;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::record::{BinaryKeys, PutResult, Record};
-use crate::wire::{nil_or, unexpected_response, Arguments, Fields};
+use crate::wire::{nil_or, unexpected_response, Arguments, Fields, MAX_TXN_OPERATIONS};
 
 /// A condition of a [`Transaction`]. The `then` branch runs only if all conditions hold.
 #[derive(Clone, Debug, PartialEq)]
@@ -225,6 +225,8 @@ pub enum Output {
 
 /// An atomic if-then-else over keys, run by [`crate::Client::transact`]. All its changes share one revision.
 ///
+/// It holds at most 10,000 conditions and steps together.
+///
 /// ```
 /// use danube_raft_client::{Condition, Step, Transaction};
 ///
@@ -264,6 +266,13 @@ impl Transaction {
     }
 
     pub(crate) fn arguments(&self) -> Result<Arguments> {
+        if self.conditions.len() + self.steps.len() + self.else_steps.len() > MAX_TXN_OPERATIONS {
+            let message = format!(
+                "the transaction is over the limit of {MAX_TXN_OPERATIONS} operations, counting the conditions and \
+                 steps of all its branches: split it"
+            );
+            return Err(Error::Rejected(Reason::TooManyOperations, message));
+        }
         let encode_branch = |steps: &[Step]| steps.iter().map(Step::encode).collect::<Result<_>>().map(Value::Array);
         let conditions = self.conditions.iter().map(|condition| condition.0.clone()).collect();
         Ok(vec![
@@ -306,4 +315,21 @@ pub struct Outcome {
     pub revision: u64,
     /// The results of the branch that ran, one per step and in the same order.
     pub outputs: Vec<Output>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn operations_are_limited_over_conditions_and_both_branches() {
+        let steps = vec![Step::get("/k"); MAX_TXN_OPERATIONS / 2];
+        let build = |conditions: Vec<Condition>| {
+            let transaction = Transaction::when(conditions).then(steps.clone());
+            transaction.otherwise(steps.clone()).arguments()
+        };
+        assert!(build(vec![]).is_ok());
+        let error = build(vec![Condition::exists("/k")]).unwrap_err();
+        assert_eq!(error.reason(), Some(Reason::TooManyOperations));
+    }
 }

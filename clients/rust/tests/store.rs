@@ -145,7 +145,7 @@ async fn largest_value_and_revision_reach_reads_and_watches() {
     // The long series has the real sizes.
     let is_long_run = std::env::var("SEEDS").is_ok();
     let (max_bytes, step_count) = if is_long_run {
-        (32 << 20, 100_000)
+        (32 << 20, 10_000)
     } else {
         (3 << 20, 2_000)
     };

@@ -30,6 +30,10 @@ SCRATCH = "/a/scratch/"
 """The keys that cases write. The admin deletes them after each case."""
 HOT_KEY = f"{SCRATCH}hot"
 MAX_TXN_OPS = 128
+LARGEST_TREE = 10, 27, 36
+"""The widths of nested transactions with 10,000 operations. etcd limits their sum to `MAX_TXN_OPS`."""
+OVERSIZED_TREE = 36, 36, 36
+"""The widths of nested transactions with 47,988 operations, which almost fill a request."""
 MAX_CREDIT_BYTES = 16 << 20
 NO_ADDRESS = "http://127.0.0.1:0"
 
@@ -113,10 +117,13 @@ def name_key(number: int) -> str:
     return f"{KEYS}{number // QUEUE_LENGTH}/{number}"
 
 
-def _name_tree_keys(context: Context) -> list[list[list[str]]]:
-    """46,656 keys, in three levels whose widths add up to less than etcd's limit for nested transactions."""
-    width = range(max(1, round(36 * context.share ** (1 / 3))))
-    return [[[f"{SCRATCH}{x:x}.{y:x}.{z:x}" for z in width] for y in width] for x in width]
+def _scale_tree(context: Context, widths: tuple[int, ...]) -> list[int]:
+    return [max(1, round(width * context.share ** (1 / len(widths)))) for width in widths]
+
+
+def _name_tree_keys(context: Context, widths: tuple[int, ...] = LARGEST_TREE) -> list[list[list[str]]]:
+    top, middle, bottom = map(range, _scale_tree(context, widths))
+    return [[[f"{SCRATCH}{x:x}.{y:x}.{z:x}" for z in bottom] for y in middle] for x in top]
 
 
 def _name_batch_keys(context: Context) -> list[list[list[str]]]:
@@ -211,6 +218,12 @@ NATIVE_CASES = (
     Case("txn-values", lambda _: [native("txn", (), [PUT_STEP, _range_step(VALUES)])]),
     Case("txn-steps", lambda c: [native(*_build_native_puts(_name_tree_keys(c)))], caller_count=10),
     Case(
+        "oversized-txns",
+        lambda c: [native(*_build_native_puts(_name_tree_keys(c, OVERSIZED_TREE)))],
+        caller_count=10,
+        expected_errors=("TooManyOperations",),
+    ),
+    Case(
         "prefix-deletes",
         lambda c: [*_fill_natively(c), native("delete_prefix", f"{c.own_key}/", True)],
         caller_count=2,
@@ -261,7 +274,7 @@ NATIVE_CASES = (
     ),
     Case(
         "read-txn-steps",
-        lambda c: [native("read_txn", (), _nest_native_gets(10, c.scale(MAX_TXN_OPS), MAX_TXN_OPS))],
+        lambda c: [native("read_txn", (), _nest_native_gets(*_scale_tree(c, LARGEST_TREE)))],
         caller_count=10,
     ),
     Case("read-txn-values", lambda _: [native("read_txn", (), [_range_step(VALUES)])]),
@@ -430,6 +443,12 @@ ETCD_CASES = (
     Case("etcd-small-puts", lambda _: [grpc("KV/Put", **HOT)], caller_count=3_000),
     Case("etcd-txn-steps", lambda c: [put_keys(_name_tree_keys(c))], caller_count=10),
     Case(
+        "etcd-oversized-txns",
+        lambda c: [put_keys(_name_tree_keys(c, OVERSIZED_TREE))],
+        caller_count=10,
+        expected_errors=("INVALID_ARGUMENT",),
+    ),
+    Case(
         "etcd-range-deletes",
         lambda c: [
             *map(put_keys, _name_batch_keys(c)),
@@ -486,7 +505,9 @@ ETCD_CASES = (
     Case("etcd-range-streams", lambda _: [grpc("KV/RangeStream", **prefix_bounds("/a/"))]),
     Case("etcd-read-txns", lambda c: [grpc("KV/Txn", success=[{"request_range": ALL_KEYS}] * c.scale(MAX_TXN_OPS))]),
     Case(
-        "etcd-read-txn-steps", lambda c: [grpc("KV/Txn", success=_nest_etcd_gets(c.scale(36), 36, 36))], caller_count=10
+        "etcd-read-txn-steps",
+        lambda c: [grpc("KV/Txn", success=_nest_etcd_gets(*_scale_tree(c, LARGEST_TREE)))],
+        caller_count=10,
     ),
     # Watches
     Case(

@@ -18,6 +18,7 @@ pub(crate) const DEFAULT_MAX_TXN_OPS: usize = 128;
 
 // Limits that every node enforces.
 pub(crate) const MAX_REQUEST_BYTES: usize = 32 << 20;
+pub(crate) const MAX_TXN_OPERATIONS: usize = 10_000;
 pub(crate) const MAX_FRAME_REQUESTS: usize = 1_000;
 pub(crate) const MAX_FRAME_BYTES: usize = 1 << 20;
 /// A session spans fewer serials than this.
