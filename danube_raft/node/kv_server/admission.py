@@ -83,7 +83,9 @@ def check_large_request(raw_request: Any, is_internal: bool) -> Request:
     if raw_request[OP] not in TXN_OPERATION_NAMES or not is_oversized_txn(raw_request[ARGS:]):
         return check(raw_request, is_internal)
     fields = check((*raw_request[:ARGS], (), ()), is_internal)
-    return replace_operation(fields, parse_operation(fields)._replace(then=_OversizedBranch()))
+    txn = parse_operation(fields)
+    assert isinstance(txn, TxnOp | ReadTxnOp)
+    return replace_operation(fields, txn._replace(then=_OversizedBranch()))
 
 
 def _estimate_expansion(request: ClientRequest) -> int:
