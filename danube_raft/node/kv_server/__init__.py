@@ -17,6 +17,8 @@ Invariants of all services (`service.py`):
 - **The error type defines the outcome of a write.** Rejected: it was not applied and never will be. Uncertain: it may
   have been applied, or may still be.
 - **Every queue is bounded**, in total and per access key (`clients/queues.py`). A request beyond the limit fails with
-  Overloaded, so memory use stays bounded.
+  Overloaded. The node's own processes bound what they send instead.
 - **Event-loop iterations (`tick`) are short.** Work that exceeds the budget is deferred to the next iteration.
+
+A *turn* is a client's place in a fair queue. A *pause* is time that is left idle after expensive work.
 """

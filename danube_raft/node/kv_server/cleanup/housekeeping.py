@@ -10,7 +10,7 @@ After a restart, cluster time resumes from the timestamp of the last entry. Whil
 proposes an empty expiry periodically. Otherwise a restart would give the idle time back to every lease.
 
 This module estimates cluster time from the last role report or applied timestamp. The estimate can be too high after
-the leader was paused. The expiry then has no effect, and the timestamp of its entry corrects the estimate.
+the leader was stalled. The expiry then has no effect, and the timestamp of its entry corrects the estimate.
 
 Every node, whatever its role, also tracks the age of its history (`retention.py`) and releases unused memory
 (`memory.py`).

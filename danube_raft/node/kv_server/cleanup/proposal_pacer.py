@@ -33,6 +33,6 @@ class ProposalPacer:
         """Call this in each iteration before reading `ready_at`. The iteration has applied entries for `apply_ms`."""
         if self._is_last_proposal_applied:
             self._is_last_proposal_applied = False
-            # `now` is the start of the iteration, so a short pause would be over before other requests get their turn.
+            # `now` is the start of the iteration, so a short pause would be over before other requests are served.
             duration_ms = max(now - self._proposed_at, apply_ms)
             self.ready_at = now + min(self.PAUSE_TO_LATENCY_RATIO * duration_ms, self.MAX_PAUSE_MS)

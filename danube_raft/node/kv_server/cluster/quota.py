@@ -5,7 +5,7 @@ The quota is replicated state, because every replica must reject the same writes
 - While the cluster has stored no quota, every member that has the setting proposes it. The first proposal wins.
 - A stored quota changes only by `quota_set`, so a restart with an old configuration never undoes an admin's change.
 - The exception is a node with `set_quota_at_start`. It proposes `quota_set` if the first quota that it sees after a
-  start differs from its setting. It never reacts to a later change, so nodes with different settings do not take turns.
+  start differs from its setting. It never reacts to a later change, so nodes with different settings do not alternate.
 - A node whose setting differs from the quota warns once per start, and again after each change of the quota.
 
 The quota never triggers a compaction, so lowering it discards neither keys nor history.

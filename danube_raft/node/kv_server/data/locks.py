@@ -41,7 +41,7 @@ from danube_raft.wire.records import CREATE_REVISION, LEASE
 INDEX_SWEEP_INTERVAL_MS = 2 * MAX_REQUEST_DURATION_MS
 """A queue that no request has read for this long leaves the index.
 
-Native waiters read their queue more often. etcd waiters do not, so their queue is sorted again after a long pause."""
+Native waiters read their queue more often. etcd waiters do not, so their queue is sorted again after a long wait."""
 MAX_BLOCKED_WAIT_MS = 200
 """The longest wait behind an ordinary key. Without any wait, a client that ignores that key would retry in a loop."""
 

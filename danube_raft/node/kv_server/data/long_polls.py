@@ -40,7 +40,7 @@ from danube_raft.wire.watch_operations import HEARTBEAT_INTERVAL_MS, WatchPollOp
 LAG_MARGIN_MS = 1_000
 """Covers the interval between two rounds, and the round trips of an election."""
 RESPONSE_WORK_UNITS = 40
-"""One event can end thousands of polls. They take turns with the writes, each of which needs several iterations."""
+"""One event can end thousands of polls. They are spread over many iterations, because each write needs several."""
 CURVE_CONNECTION_MS = 3
 """What a new connection costs a node. If all polls moved at once, lease renewals would wait behind their handshakes."""
 FLEET_CONNECTIONS = 2_500
