@@ -495,6 +495,7 @@ class KvServer(Handler):
                     error.add_note(f"while applying entry {entry.index} of term {entry.term}; stopping the node")
                     raise
                 applied_bytes += entry_bytes(entry)
+                self._applied_entry_count += 1
                 self._report_progress()
         finally:
             if was_gc_enabled:
@@ -514,7 +515,6 @@ class KvServer(Handler):
         self._unreported_apply_times_ns.append(duration_ns)
         started_at = now + replica.apply_ms
         replica.apply_ms += duration_ms
-        self._applied_entry_count += len(message.entries)
         self.writes.record_latencies(message.at_ms or now, started_at, started_at + duration_ms)
 
     def _report_progress(self) -> None:

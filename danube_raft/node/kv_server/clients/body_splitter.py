@@ -54,32 +54,34 @@ class BodySplitter:
 
     def split(self, body: codec.Buffer) -> tuple[list[SizedRequest], list[Undecodable]]:
         """Return the requests in a body, and the parts that could not be decoded."""
-        requests = self._split_common_body(body)
-        if not requests or len(body) > GUARANTEED_FRAME_BYTES:
+        body_bytes = len(body)
+        requests = self._split_common_body(body, body_bytes)
+        if not requests or body_bytes > GUARANTEED_FRAME_BYTES:
             # The decoder stopped somewhere inside the body, or its buffer has grown and would never shrink.
             self._unpacker = _new_unpacker(self._max_bytes, MAX_UNVERIFIED_ARRAY_ITEMS)
         return (requests, []) if requests else self._split_item_by_item(body)
 
-    def _split_common_body(self, body: codec.Buffer) -> list[SizedRequest]:
-        """Return all requests, or none if the body has an invalid part or a long array."""
+    def _split_common_body(self, body: codec.Buffer, body_bytes: int) -> list[SizedRequest]:
+        """Return all requests, or none if the body has an invalid part, a long array or too many requests."""
         unpacker = self._unpacker
         requests: list[SizedRequest] = []
         body_offset = unpacker.tell()
-        body_bytes = len(body)
         request_end = 0
 
         try:
             unpacker.feed(body)
-            while request_end < body_bytes:
+            for _ in range(self._max_requests):
                 request = unpacker.unpack()
                 request_start = request_end
                 request_end = unpacker.tell() - body_offset
-                if not is_request(request) or len(requests) == self._max_requests:
-                    return []
+                if not is_request(request):
+                    break
                 requests.append((request, request_end - request_start))
+                if request_end == body_bytes:
+                    return requests
         except _DECODE_ERRORS:
             return []
-        return requests
+        return []
 
     def _split_item_by_item(self, body: codec.Buffer) -> tuple[list[SizedRequest], list[Undecodable]]:
         """Find the end of each item, which creates no objects, before decoding the item."""

@@ -17,6 +17,7 @@ from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import Result, error_message, tuple_fields_size_bytes
 from danube_raft.kv.work import OPERATIONS_WITH_WORK, estimate_visited_records, estimate_work
 from danube_raft.node.condition import LOST_FILE
+from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.histogram import Stopwatch
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.requests import ClientRequest
@@ -172,7 +173,8 @@ class WriteService(Service):
         self.wake()
 
     def tick(self, now: int) -> None:
-        self._replica.send(*self.batches.tick(now if now > self._apply_ended_at else self._apply_ended_at))
+        for proposal in self.batches.tick(now if now > self._apply_ended_at else self._apply_ended_at):
+            self._replica.outbox.append((CONSENSUS, proposal))
         self.wake(self.batches.next_tick_at)
 
     def role_changed(self, now: int) -> None:
