@@ -94,6 +94,8 @@ class BusyLoop(VirtualLoop):
         self._soon_handles = []
         self._ready_readers = {}
         self._due_timers = []
+        self._end_callbacks = None
+        """None unless the iteration has readers, and has yet to finish them."""
         self._is_awake = False
 
     def time(self):
@@ -109,6 +111,19 @@ class BusyLoop(VirtualLoop):
         handle = asyncio.TimerHandle(when, callback, args, self, context)
         self.schedule.at(max(math.ceil(when * SECOND), self.schedule.now), self._on_timer_due, handle)
         return handle
+
+    def call_at_iteration_end(self, callback):
+        """As in `BoundedSelector`."""
+        if self._end_callbacks is None:
+            self.call_soon(callback)
+        else:
+            self._end_callbacks.append(callback)
+
+    def _finish_readers(self):
+        callbacks = self._end_callbacks
+        self._end_callbacks = None
+        for callback in callbacks:
+            callback()
 
     def poll_reader(self, reader):
         """Call `reader` once in the next iteration."""
@@ -142,6 +157,9 @@ class BusyLoop(VirtualLoop):
     def _poll(self):
         self._cpu.charge_system_call()
         readers = [asyncio.Handle(reader, (), self) for reader in self._ready_readers]
+        if readers:
+            self._end_callbacks = []
+            readers.append(asyncio.Handle(self._finish_readers, (), self))
         self._iteration.extend((*self._soon_handles, *readers, *self._due_timers))
         self._soon_handles.clear()
         self._ready_readers.clear()

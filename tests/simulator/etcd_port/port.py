@@ -21,7 +21,7 @@ NETWORK_DELAY_US = 200
 SOCKET_BUFFER_BYTES = 1 << 20
 MAX_READ_BYTES = 256 << 10
 """As in asyncio."""
-STOP_US = 500 * MS
+MAX_STOP_US = 30_000 * MS
 PORT_IDENTITY = INTERNAL_IDENTITY_PREFIX + b"etcd"
 
 
@@ -189,12 +189,16 @@ class Port:
 
     async def _run(self, boot):
         supervisor_edge = SimpleNamespace(send=lambda _messages: None)
-        await process._EtcdProcess(boot, supervisor_edge, selector=SimpleNamespace()).run()
+        selector = SimpleNamespace(call_at_iteration_end=self.loop.call_at_iteration_end)
+        await process._EtcdProcess(boot, supervisor_edge, selector).run()
 
     def _stop(self):
         for task in asyncio.all_tasks(self.loop):
             task.cancel()
-        self.loop.schedule.run_until(self.cpu.busy_until + STOP_US)
+        schedule = self.loop.schedule
+        deadline = schedule.now + MAX_STOP_US
+        while asyncio.all_tasks(self.loop) and schedule.now < deadline:
+            schedule.run_until(schedule.now + 10 * MS)
 
     async def _listen_on_urls(self, grpc_port, _config, setting_name, serve, *_):
         if setting_name == "etcd_listen":
