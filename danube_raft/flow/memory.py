@@ -14,6 +14,8 @@ from danube_raft.kv.fair_share import has_room
 MIN_TRANSIT_DIVISOR: Final = 8
 MAX_TRANSIT_BYTES: Final = 1 << 30
 """A longer queue would outlast every deadline. This also applies to a node whose limit is unknown."""
+WRITE_BURST_BYTES: Final = 160 << 20
+"""Responses leave this much for the copies and the history that a burst of writes causes in all processes."""
 
 
 class MemoryAccount:
@@ -22,16 +24,19 @@ class MemoryAccount:
     def __init__(self) -> None:
         self._held_request_bytes = 0
         self._request_bytes_by_user: dict[Hashable, int] = {}
-        self._divide(MAX_TRANSIT_BYTES)
+        self._divide(MAX_TRANSIT_BYTES, MAX_TRANSIT_BYTES)
 
     def update(self, limit_bytes: int, required_bytes: int) -> None:
         """Follow the node's limit, and the memory that the rule requires for its store."""
-        self._divide(min(max(limit_bytes - required_bytes, limit_bytes // MIN_TRANSIT_DIVISOR), MAX_TRANSIT_BYTES))
+        spare_bytes = limit_bytes - required_bytes
+        min_bytes = limit_bytes // MIN_TRANSIT_DIVISOR
+        # Clients return the memory of responses only after seconds, so responses leave half for the store's growth.
+        self._divide(max(spare_bytes, min_bytes), max((spare_bytes - WRITE_BURST_BYTES) // 2, min_bytes))
 
-    def _divide(self, transit_bytes: int) -> None:
-        self.request_bytes = transit_bytes * 3 // 8
+    def _divide(self, bytes_for_requests: int, bytes_for_responses: int) -> None:
+        self.request_bytes = min(bytes_for_requests, MAX_TRANSIT_BYTES) * 3 // 8
         """For the requests that wait."""
-        self.response_bytes = transit_bytes - self.request_bytes
+        self.response_bytes = min(bytes_for_responses, MAX_TRANSIT_BYTES) * 5 // 8
         """For the responses and watch events that their clients have yet to read."""
 
     def try_hold(self, user: Hashable, size_bytes: int) -> bool:

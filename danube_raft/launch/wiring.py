@@ -198,5 +198,6 @@ def _build_kv_server(
     auth_marker = AuthMarker(locate_store(boot.config.data_dir))
     host = THIS_HOST
     if runs_in_own_process:
-        host = host._replace(used_memory_bytes=NodeMemory(supervisor_pid=os.getppid()).read_used_bytes)
+        memory = NodeMemory(supervisor_pid=os.getppid())
+        host = host._replace(used_memory_bytes=memory.read_used_bytes, transit_memory_bytes=memory.read_transit_bytes)
     return KvServer(boot, counters, snapshot_files, create_job, time.perf_counter_ns, host, auth_marker)

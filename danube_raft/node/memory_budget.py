@@ -93,11 +93,13 @@ def memory_per_quota_byte(quota_used_bytes: int, store_bytes: int) -> float:
 
 
 def memory_capacity_bytes(
-    limit: MemoryLimit, store_bytes: int, pinned_bytes: int = 0, delete_reserve_bytes: int = 0
+    limit: MemoryLimit, store_bytes: int, pinned_bytes: int = 0, delete_reserve_bytes: int = 0, transit_bytes: int = 0
 ) -> int:
     """Return the positive memory capacity of a node whose store has `store_bytes`, and whose jobs pin further bytes.
 
     `delete_reserve_bytes` is the part of the store's size that is not allocated yet, and must stay free.
+    `transit_bytes` is what the etcd port holds for its clients. It returns that memory as the store grows
+    (`flow/memory.py`), so it counts as free, as far as half the reserve covers it in the meantime.
     """
     largest_bytes = largest_store_bytes(limit.limit_bytes)
     excess_pinned_bytes = max(0, pinned_bytes - largest_bytes // PINNED_DIVISOR)
@@ -105,6 +107,7 @@ def memory_capacity_bytes(
     if limit.free_bytes is None:
         return capacity_bytes
     growth_bytes = limit.free_bytes - delete_reserve_bytes - store_reserve_bytes(limit)
+    growth_bytes += min(transit_bytes, store_reserve_bytes(limit) // 2)
     return max(1, min(capacity_bytes, store_bytes + growth_bytes))
 
 

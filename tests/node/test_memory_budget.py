@@ -43,6 +43,12 @@ def test_store_does_not_grow_into_the_free_memory_that_its_delete_needs():
     assert budget.memory_capacity_bytes(limit, 100 * MIB, delete_reserve_bytes=30 * MIB) == 106 * MIB
 
 
+@pytest.mark.parametrize(("transit_mib", "capacity_mib"), [(0, 100), (30, 130), (500, 132)])
+def test_memory_in_transit_counts_as_free_within_the_reserve(transit_mib, capacity_mib):
+    limit = MemoryLimit(512 * MIB, "cgroup", 64 * MIB)
+    assert budget.memory_capacity_bytes(limit, 100 * MIB, transit_bytes=transit_mib * MIB) == capacity_mib * MIB
+
+
 def test_small_limit_reduces_buffers_and_history():
     assert budget.fit_settings_to_memory(Config(), MemoryLimit(2_048 * MIB, "cgroup")) == Config()
     config = budget.fit_settings_to_memory(Config(log_cache_bytes=MIB), MemoryLimit(416 * MIB, "cgroup"))

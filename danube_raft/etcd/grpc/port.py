@@ -526,7 +526,7 @@ class GrpcPort:
             _close_largest(slow_usages, attrgetter("response_bytes"), excess_bytes, "unread responses")
         elif buffers.read_wait_checks:
             # With only a little room, the next read would soon wait again.
-            excess_bytes = buffers.large_bytes - int(CREDIT_FRACTION * LARGE_FRACTION * share_bytes)
+            excess_bytes = buffers.large_bytes - int(LARGE_FRACTION * share_bytes) // 4
             _close_largest(slow_usages, attrgetter("large_bytes"), excess_bytes, "unread responses")
         if buffers.read_wait_checks is not None:
             buffers.read_wait_checks += 1

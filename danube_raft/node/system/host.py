@@ -32,6 +32,8 @@ class Host(NamedTuple):
     is_on_container_layer: Callable[[str], bool] = lambda _: False
     used_memory_bytes: Callable[[], int] = lambda: 0
     """The memory that the node's processes use; 0 in threads, whose memory cannot be told from the application's."""
+    transit_memory_bytes: Callable[[], int] = lambda: 0
+    """The memory that the etcd process uses beyond its idle size."""
 
 
 _system_memory = cache(SystemMemory)

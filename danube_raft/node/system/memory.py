@@ -35,6 +35,9 @@ MIN_SURVEY_INTERVAL_S = 1.0
 """The interval doubles from here after the node has started or a process has exited, because others start then."""
 _PROCESS_NAME_PREFIX = "dr-"
 """Identifies the node's long-lived processes. The supervisor may also have inherited children of other programs."""
+_ETCD_PROCESS_NAME = "dr-etcd"
+ETCD_IDLE_BYTES = 64 << 20
+"""Includes the pages that the process shares since its fork."""
 
 
 class MemoryLimit(NamedTuple):
@@ -174,6 +177,13 @@ class NodeMemory:
                 self._survey_interval_s = MIN_SURVEY_INTERVAL_S
                 self._survey_at = min(self._survey_at, now + MIN_SURVEY_INTERVAL_S)
         return 1_024 * used_kib
+
+    def read_transit_bytes(self) -> int:
+        """Return the memory that the etcd process uses beyond its idle size."""
+        for process_dir in self._find_other_processes():
+            if read_kernel_text(process_dir / "comm").strip() == _ETCD_PROCESS_NAME:
+                return max(0, 1_024 * _read_anonymous_kib(process_dir) - ETCD_IDLE_BYTES)
+        return 0
 
     def _find_other_processes(self) -> Iterator[Path]:
         yield self._supervisor_dir

@@ -249,7 +249,7 @@ def test_account_follows_the_limit_and_the_store(port):
     for limit_mib, store_mib in ((512, 1), (1_024, 1), (1_024, 500)):
         memory.update({"memory_limit_bytes": limit_mib << 20, "state_memory_bytes": store_mib << 20})
         shares.append(port.memory.response_bytes >> 20)
-    assert shares == [193, 513, 80]
+    assert shares == [46, 206, 80]
 
 
 @pytest.fixture(params=[3, KEY_COUNT], ids=["short", "long"])

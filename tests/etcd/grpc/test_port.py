@@ -96,7 +96,7 @@ async def test_largest_stalled_connections_are_closed_while_the_share_is_full(sh
 async def test_stalled_large_responses_are_closed_only_if_another_read_waits(is_read_waiting):
     async with port_with_unread_responses([100_000] * 3) as (port, exchanges):
         port.buffers.memory.response_bytes = 10 << 20
-        for exchange, size_mib in zip(exchanges, (0, 2, 3), strict=True):
+        for exchange, size_mib in zip(exchanges, (0, 1, 4), strict=True):
             exchange.held_bytes = size_mib << 20
         port.buffers.large_bytes = 5 << 20
         port.buffers.read_wait_checks = 0 if is_read_waiting else None

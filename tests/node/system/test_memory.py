@@ -137,3 +137,7 @@ def test_node_memory_counts_its_own_processes_and_shared_pages_once(tmp_path):
     assert memory.read_used_bytes() == 2_031 * 1_024
     now_s = MIN_SURVEY_INTERVAL_S
     assert memory.read_used_bytes() == 2_131 * 1_024
+
+    assert memory.read_transit_bytes() == 0
+    write_files(tmp_path / "withheld", {"status": "RssAnon: 102400 kB"})
+    assert memory.read_transit_bytes() == 36 << 20

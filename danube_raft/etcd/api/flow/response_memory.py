@@ -11,7 +11,7 @@ from danube_raft.etcd.api.flow.node_link import NodeLink
 from danube_raft.etcd.api.procedure import INTERNAL_SUPERUSER, parse_status
 from danube_raft.kv.record import DELETE_RESERVE_BYTES_PER_KEY
 from danube_raft.node.memory_budget import IDLE_BYTES, apply_limit_setting, required_free_bytes, required_memory_bytes
-from danube_raft.node.system.allocator import trim_heap
+from danube_raft.node.system.allocator import TRIM_THRESHOLD_BYTES, trim_heap
 from danube_raft.node.system.host import read_memory_limit
 from danube_raft.wire.client import REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
@@ -25,6 +25,7 @@ class ResponseMemory:
         self._link = link
         self._store_bytes = 0
         self._delete_reserve_bytes = 0
+        self._last_buffered_bytes = 0
         link.large_reads.has_memory_for = self.has_memory_for
 
     def refresh(self) -> None:
@@ -42,6 +43,12 @@ class ResponseMemory:
             self._delete_reserve_bytes = DELETE_RESERVE_BYTES_PER_KEY * status["keys"]
         if limit_bytes := status.get("memory_limit_bytes"):
             self._link.memory.update(limit_bytes, required_memory_bytes(self._store_bytes))
+
+        buffered_bytes = self._link.large_reads.buffers.total_bytes
+        if self._last_buffered_bytes - buffered_bytes > TRIM_THRESHOLD_BYTES:
+            # The store may need the memory that clients have returned before the next periodic trim.
+            trim_heap()
+        self._last_buffered_bytes = buffered_bytes
 
     def has_memory_for(self, held_bytes: int, planned_bytes: int = 0) -> bool:
         """Whether responses that hold `held_bytes` may grow by another page, and later by `planned_bytes`."""

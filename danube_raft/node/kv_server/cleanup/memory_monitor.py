@@ -179,8 +179,11 @@ class MemoryMonitor(Service):
 
         machine = self._replica.machine
         store_bytes = machine.memory_bytes
+        transit_bytes = 0
+        if limit.free_bytes is not None and limit.free_bytes < limit.limit_bytes // 2:
+            transit_bytes = max(0, self._host.transit_memory_bytes() - self.watches.total_bytes)
         self._own_capacity_bytes = memory_capacity_bytes(
-            limit, store_bytes, self._jobs.pinned_bytes, machine.delete_reserve_bytes
+            limit, store_bytes, self._jobs.pinned_bytes, machine.delete_reserve_bytes, transit_bytes
         )
 
         is_free_memory_exhausted = self._own_capacity_bytes <= store_bytes < largest_store_bytes(limit.limit_bytes)
