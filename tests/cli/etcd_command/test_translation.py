@@ -8,7 +8,7 @@ import pytest
 
 from danube_raft.config import MIB, Config
 from danube_raft.errors import ConfigInvalid
-from danube_raft.etcd.grpc.limits import MAX_CONCURRENT_CALLS
+from danube_raft.etcd.grpc.limits import MIN_CONCURRENT_CALLS
 from danube_raft.launch.start import _log_open_ports
 from danube_raft_cli.etcd_command import topology
 from danube_raft_cli.etcd_command.flags import FLAGS, MAX_CONCURRENT_STREAMS, Treatment
@@ -74,7 +74,7 @@ def plant_etcd_data(directory):
 
 def test_table_names_only_existing_settings_and_true_limits():
     assert {flag.setting for flag in FLAGS.values()} - {field.name for field in fields(Config)} == {""}
-    assert MAX_CONCURRENT_STREAMS == MAX_CONCURRENT_CALLS
+    assert MAX_CONCURRENT_STREAMS == MIN_CONCURRENT_CALLS
     assert all(flag.note for flag in FLAGS.values() if flag.treatment is not Treatment.TRANSLATED)
 
 

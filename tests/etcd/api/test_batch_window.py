@@ -199,8 +199,8 @@ async def test_abandoned_held_request_is_never_sent(node, op, abandoned_op):
         node.link.abandon(node.link.request(b"", abandoned_op, (), replies.append, LINEARIZABLE))
         await node.request(*[op] * 6)
         assert await node.receive_batch() == [op] * 6
-        assert (replies, node.link._queued_bytes) == ([node_link.CONNECTION_LOST_REPLY], 0)
-        assert not any(batcher.pending_ids for batcher in node.link._batchers)
+        assert replies == [node_link.CONNECTION_LOST_REPLY]
+        assert not any(batcher.pending_count for batcher in node.link._batchers)
 
 
 async def test_held_write_fails_with_the_connection_and_is_never_sent(node):
@@ -211,7 +211,7 @@ async def test_held_write_fails_with_the_connection_and_is_never_sent(node):
         await node.restart()
         assert await asyncio.wait_for(reply, 10) == node_link.CONNECTION_LOST_REPLY
         await node.send_together(*["put"] * 6)
-        assert node.link._queued_bytes == 0
+        assert not node.link._unsent
 
 
 @pytest.mark.parametrize(("status", "sample_count"), [(0, 1), (1, 0)], ids=["applied", "rejected"])

@@ -14,7 +14,7 @@ import zmq
 from danube_raft.config import Config
 from danube_raft.etcd.api import kv, lease, messages
 from danube_raft.etcd.api.client import Client
-from danube_raft.etcd.api.flow import backlog, large_read_queue, node_link, node_socket, reply_queue
+from danube_raft.etcd.api.flow import cpu_queue, large_read_queue, node_link, node_socket
 from danube_raft.node.handler import CLIENTS, INTERNAL_IDENTITY_PREFIX, KV, Credentials, FromClient, pack_caller
 from danube_raft.node.transport.client_port import split_by_caller
 from danube_raft.wire import codec, local
@@ -49,10 +49,9 @@ class Ports:
 
     def __init__(self, monkeypatch, **settings):
         self.now_s = 0.0
-        monkeypatch.setattr(reply_queue, "thread_time", lambda: self.now_s)
+        monkeypatch.setattr(cpu_queue, "thread_time", lambda: self.now_s)
         for module in (node_link, node_socket):
             monkeypatch.setattr(module, "monotonic", lambda: 0.0)
-        monkeypatch.setattr(backlog, "RELEASE_INTERVAL_S", 3_600)
         config = Config(turn_work_max=2 * LISTS_PER_ITERATION * KEY_COUNT, etcd_batch_max_ms=0, **settings)
         self.node = SteppedNode(config)
         self.node.advance(1_000)
@@ -62,7 +61,6 @@ class Ports:
         self._socket = self.link._socket._context.socket(zmq.ROUTER)
         self._socket.bind("inproc://node")
         self.native_callbacks, self.errors = {}, []
-        self.etcd_reply_count = 0
 
     def close(self):
         self._socket.close(0)
@@ -85,7 +83,6 @@ class Ports:
 
     def _deliver(self, envelope, replies):
         if USER in envelope:
-            self.etcd_reply_count += len(replies)
             identity = envelope[0].removeprefix(INTERNAL_IDENTITY_PREFIX)
             self._socket.send_multipart([identity, *envelope[1:], b"".join(map(codec.pack, replies))])
             return
@@ -99,6 +96,7 @@ class Connection:
 
     def __init__(self, ports, kind, depth=1, is_native=False):
         self._ports, self.kind, self._is_native = ports, kind, is_native
+        self.id = 2 * id(self) + 1
         self.latencies_s = []
         for _ in range(depth):
             self._send()
@@ -113,7 +111,9 @@ class Connection:
         else:
             service, request = ETCD_REQUESTS[self.kind]
             # Renewals are batched across connections, so they belong to none.
-            exchange = None if self.kind == "renew" else SimpleNamespace(connection=self, message_bytes=0, arrived_at=0)
+            exchange = (
+                None if self.kind == "renew" else SimpleNamespace(connection=self, message_bytes=0, deadline=None)
+            )
             Client(ports.link, USER).run(service(request), on_result, ports.errors.append, exchange)
 
     def _receive(self, kind, sent_at, result):
@@ -213,42 +213,6 @@ async def test_large_read_overtakes_the_turns_of_a_heavy_client(monkeypatch):
         await ports.run(20)
         light_client = Connection(ports, "list")
         await ports.run(50)
-        light_client.assert_served_within(10)
-
-
-@pytest.mark.slow
-async def test_light_client_overtakes_the_backlog_of_its_user(monkeypatch):
-    with closing(Ports(monkeypatch, waiting_max_commands=40)) as ports:
-        Connection(ports, "list", 200)
-        light_client = Connection(ports, "get")
-        await ports.run(50)
-        light_client.assert_served_within(20)
-
-
-async def test_anonymous_etcd_clients_keep_their_share_of_a_full_queue(monkeypatch):
-    with closing(Ports(monkeypatch, waiting_max_commands=40)) as ports:
-        for number in range(40):
-            ports.node.send("get", "k000", envelope=(b"%d" % number, b""), min_revision=(CLUSTER_ID, 1_000))
-        await ports.run(1)
-        clients = [Connection(ports, "get") for _ in range(15)]
-        peak_pending_count = 0
-        for _ in range(20):
-            await ports.run(1)
-            peak_pending_count = max(peak_pending_count, ports.node.kv.reads.report()["reads_pending"])
-        assert peak_pending_count == 50
-        assert all(client.latencies_s for client in clients)
-
-
-async def test_full_reply_queue_holds_back_only_the_heavy_client(monkeypatch):
-    monkeypatch.setattr(reply_queue, "MAX_QUEUED_BYTES", 20_000)
-    with closing(Ports(monkeypatch)) as ports:
-        heavy_client, light_client = Connection(ports, "list", 20), Connection(ports, "get")
-        await ports.run(10)
-        for _ in range(100):
-            heavy_client._send()
-        await ports.run(50)
-        assert ports.etcd_reply_count - len(heavy_client.latencies_s) - len(light_client.latencies_s) < 25
-        assert len(heavy_client.latencies_s) > 45
         light_client.assert_served_within(10)
 
 

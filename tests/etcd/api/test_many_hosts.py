@@ -1,43 +1,67 @@
 """The link to the node keeps up while thousands of client hosts have input."""
 
+import asyncio
 import os
 import random
 import selectors
-from collections import defaultdict
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from unittest.mock import Mock
 
 import pytest
 
-from danube_raft.etcd.api.flow import bounded_selector
-from danube_raft.etcd.api.flow.pending_request import PendingRequest
-from danube_raft.etcd.api.flow.send_queue import SendQueue, pack_frame
+from danube_raft.config import Config
+from danube_raft.etcd.api.flow import bounded_selector, node_link
 from danube_raft.node.handler import FromClient, pack_caller
 from danube_raft.node.transport.client_port import split_by_caller
 from danube_raft.wire import codec
-from danube_raft.wire.client import REQUEST_ID, pack_request
+from danube_raft.wire.client import REQUEST_ID
 from danube_raft.wire.limits import GUARANTEED_REQUESTS_PER_FRAME
+from tests.etcd.api.event_loop import next_iteration
 
 
 @pytest.mark.parametrize("host_count", [1, 7, 3_000])
-def test_hosts_share_frames_and_requests_keep_their_caller_and_order(host_count):
-    rng, queue, sent, received = random.Random(host_count), SendQueue(), defaultdict(list), defaultdict(list)
+async def test_hosts_share_frames_and_requests_keep_their_caller_and_order(monkeypatch, host_count):
+    rng, socket, sent, received = random.Random(host_count), Mock(is_closed=False, is_blocked=False), {}, {}
+    monkeypatch.setattr(node_link, "NodeSocket", lambda *_: socket)
+    link = node_link.NodeLink(Config(), "", None)
     users = [b"", *(pack_caller(rng.randbytes(9), b"%d" % host) for host in range(host_count))]
-    for request_id in range(3 * GUARANTEED_REQUESTS_PER_FRAME):
-        user, packed = rng.choice(users), pack_request("get", request_id, "k" * rng.randint(1, 500))
-        fields = codec.unpack(packed)
-        queue.add(PendingRequest(fields[REQUEST_ID], user, fields, packed, len(packed)))
-        sent[user].append(request_id)
-    for _ in range(3):
-        frame = queue.select_frame()
-        caller, body = pack_frame(frame)
-        queue.remove_frame(frame)
+    for _ in range(3 * GUARANTEED_REQUESTS_PER_FRAME):
+        user = rng.choice(users)
+        sent.setdefault(user, []).append(link.request(user, "get", ("k" * rng.randint(1, 500),), print))
+    await next_iteration()
+    link.close()
+    assert socket.send.call_count == 3
+    for (caller, body), _ in socket.send.call_args_list:
         for message in split_by_caller(FromClient((b"link", caller, b""), body, "key", 5)):
             assert (message.envelope[0], message.public_key, message.descriptor) == (b"link", "key", 5)
             request_ids = [fields[REQUEST_ID] for fields in codec.unpack_stream(message.body)]
-            received[b"".join(message.envelope[1:])] += request_ids
+            received.setdefault(b"".join(message.envelope[1:]), []).extend(request_ids)
     assert received == sent
-    assert not queue.requests_by_user
+
+
+def test_output_of_an_iteration_is_sent_after_all_its_sockets():
+    selector, order = bounded_selector.BoundedSelector(), []
+    with closing(asyncio.SelectorEventLoop(selector)) as loop, ExitStack() as stack:
+        idle, *ready = os.eventfd(0), os.eventfd(1), os.eventfd(1)
+        for descriptor in (idle, *ready):
+            stack.callback(os.close, descriptor)
+
+        def read(descriptor):
+            os.eventfd_read(descriptor)
+            order.append("read")
+            loop.call_soon(loop.stop)
+            loop.call_soon(order.append, "next iteration")
+            selector.call_at_iteration_end(lambda: order.append("sent"))
+
+        def listen():
+            selector.attach(idle)
+            selector.call_at_iteration_end(lambda: order.append("without a socket"))
+            for descriptor in ready:
+                loop.add_reader(descriptor, read, descriptor)
+
+        loop.call_soon(listen)
+        loop.run_forever()
+    assert order == ["without a socket", "read", "read", "sent", "sent", "next iteration", "next iteration"]
 
 
 def test_ready_sockets_take_turns_with_the_link(monkeypatch):

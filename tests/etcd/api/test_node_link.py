@@ -1,4 +1,4 @@
-"""The etcd port's queue to its node: its limits, and what a node gets after an outage."""
+"""The etcd port's queue to its node: what a node gets after an outage."""
 
 import asyncio
 import errno
@@ -10,9 +10,9 @@ import zmq.asyncio
 
 from danube_raft.config import Config
 from danube_raft.errors import Overloaded, Uncertain
-from danube_raft.etcd.api.flow import backlog, node_link, node_socket, send_queue
+from danube_raft.etcd.api.flow import node_link, node_socket
 from danube_raft.etcd.api.flow.reply_decoder import ReplyDecoder
-from danube_raft.node.handler import Credentials, FromClient, pack_caller
+from danube_raft.node.handler import FromClient
 from danube_raft.node.transport.client_port import split_by_caller
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
@@ -108,20 +108,8 @@ async def test_expired_request_is_not_sent_even_within_reply_grace_period(addres
         assert [request[ARGS] for request in await node.start(1)] == ["wanted"]
 
 
-@pytest.mark.parametrize(("limit", "value"), [("MAX_PENDING_REQUESTS", 2), ("MAX_QUEUE_BYTES", 2_000)])
-async def test_full_send_queue_rejects_client_requests_but_not_internal_ones(address, monkeypatch, limit, value):
-    monkeypatch.setattr(node_link, limit, value)
-    with AbsentNode(address) as node:
-        for key in "abc":
-            node.put(key, bytes(1_000))
-        node.put("own", user=b"")
-        assert await node.reply() == node_link.OVERLOADED_REPLY
-        assert sorted(request[ARGS] for request in await node.start(3)) == ["a", "b", "own"]
-        assert node.link._queued_bytes == 0
-
-
 async def test_requests_arrive_in_order_after_socket_send_queue_fills_up(address, monkeypatch):
-    monkeypatch.setattr(send_queue, "GUARANTEED_REQUESTS_PER_FRAME", 1)
+    monkeypatch.setattr(node_link, "GUARANTEED_REQUESTS_PER_FRAME", 1)
     with AbsentNode(address) as node:
         keys = list(range(20 * node_socket.SOCKET_QUEUE_FRAMES))
         for key in keys:
@@ -142,40 +130,11 @@ async def test_requests_for_a_node_that_stops_reading_wait_where_they_can_be_can
         assert (await node.receive(count))[count - 1][ARGS] == "last"
 
 
-async def test_each_response_releases_one_rejected_request_and_renewals_go_first(address, monkeypatch):
-    monkeypatch.setattr(backlog, "RELEASE_INTERVAL_S", 60)
-    with AbsentNode(address) as node:
-        for key in ("admitted", "older", "newer"):
-            node.put(key)
-        node.link.request(b"user", "lease_keep_alive", ("renewal",), node.replies.put_nowait, timeout_ms=30_000)
-        request, *others = await node.start(4)
-        for rejected in reversed(others):
-            await node.respond_with_status(rejected, Overloaded.code)
-        for expected in ("renewal", "older", "newer"):
-            await node.respond_with_status(request, 0)
-            assert (await node.reply())[REPLY_STATUS] == 0
-            (request,) = await node.receive(1)
-            assert request[ARGS] == expected
-            assert request[TIMEOUT_MS] < 30_000
-        assert node.link._queued_bytes == 0
-
-
 async def test_write_with_unknown_outcome_is_not_sent_again(address):
     with AbsentNode(address) as node:
         node.put("once")
         await node.respond_with_status(*await node.start(1), Uncertain.code)
         assert (await node.reply())[REPLY_STATUS] == Uncertain.code
-
-
-async def test_rejected_request_is_retried_for_half_of_its_timeout(address, monkeypatch):
-    with AbsentNode(address) as node:
-        node.put("key")
-        await node.respond_with_status(*await node.start(1), Overloaded.code)
-        (request,) = await node.receive(1)
-        monkeypatch.setattr(node_link, "monotonic", lambda: monotonic() + 15)
-        await node.respond_with_status(request, Overloaded.code)
-        assert await node.reply() is node_link.BACKLOG_TIMEOUT_REPLY
-        assert node.link._queued_bytes == 0
 
 
 async def test_cancelled_request_is_never_sent(address):
@@ -189,7 +148,7 @@ async def test_cancelled_request_is_never_sent(address):
         node.link.cancel(request_id)
         await node.respond_with_status(request, Overloaded.code)
         assert [(await node.reply())[REPLY_STATUS] for _ in range(3)] == [Uncertain.code] * 2 + [Overloaded.code]
-        assert (request[ARGS], node.link._queued_bytes) == ("rejected", 0)
+        assert (request[ARGS], node.link._unsent) == ("rejected", {})
 
 
 @pytest.fixture
@@ -273,23 +232,6 @@ def test_shared_watch_frame_is_decoded_once(count, is_one_host):
     received = [reply for body in ([b"".join(frames)] if is_one_host else frames) for reply in decoder.decode(body)]
     assert len(received) == 2 * count
     assert len({id(reply[REPLY_RESULT + 1]) for reply in received}) == 2
-
-
-@pytest.mark.parametrize(("limit", "value"), [("MAX_PENDING_REQUESTS", 200), ("MAX_QUEUE_BYTES", 250_000)])
-async def test_user_with_many_hosts_leaves_the_reserve_to_another(address, monkeypatch, limit, value):
-    monkeypatch.setattr(node_link, limit, value)
-    with AbsentNode(address) as node:
-        for host in range(300):
-            node.put("heavy", bytes(1_000), user=pack_caller(Credentials(False, b"a.signature").pack(), b"%d" % host))
-        heavy_count = len(node.link._pending_requests)
-        assert 200 <= heavy_count <= 205
-
-        light_user = pack_caller(Credentials(False, b"b.signature").pack(), b"0")
-        for _ in range(3):
-            request_ids = [node.put("light", bytes(1_000), user=light_user) for _ in range(7)]
-            assert len(node.link._pending_requests) == heavy_count + 7
-            for request_id in request_ids:
-                node.link.cancel(request_id)
 
 
 async def test_window_marker_returns_to_the_node(address):

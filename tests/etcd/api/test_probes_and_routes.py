@@ -192,8 +192,7 @@ def client_with_certificate(user, is_admin=False, text=b"up 1\n"):
 @pytest.mark.parametrize(("user", "is_admin"), [("app", False), ("*", False), ("app", True), ("", True)])
 def test_setting_decides_whether_client_certificate_grants_admin(user, is_admin):
     _, router, client = client_with_certificate(user, is_admin)
-    exchange = SimpleNamespace(caller=client.server.caller, headers=SimpleNamespace(fields={}))
-    assert router._callers.client_for_request(exchange).user == pack_caller(
+    assert router._callers.client_for_request(client.server.caller, SimpleNamespace(fields={})).user == pack_caller(
         Credentials(is_admin, name=user.encode()).pack(), b"host"
     )
 

@@ -7,7 +7,6 @@ import pytest
 
 from danube_raft.etcd.api.flow.call_queue import CallQueue
 from danube_raft.etcd.api.flow.rejections import Rejections
-from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.call import Status, encode_error
 from danube_raft.etcd.grpc.frames import (
     END_HEADERS,
@@ -170,8 +169,8 @@ def test_deadline_counts_from_the_arrival_of_the_headers(server, sender, monkeyp
     assert server.requests[3]["stream"].deadline == 105
 
 
-def test_held_requests_count_against_the_limit_of_streams(server, sender, monkeypatch):
-    monkeypatch.setattr(limits, "MAX_CONCURRENT_CALLS", 3)
+def test_held_requests_count_against_the_limit_of_streams(server, sender):
+    server.http2.max_calls = 3
     server.http2.receive(b"".join(sender.call() for _ in range(4)))
     assert list(server.waiting) == [3, 5, 7]
     assert server.list_frames()[0] == (FrameType.RST_STREAM, 0, 9, UINT32.pack(ErrorCode.REFUSED_STREAM))
@@ -225,18 +224,3 @@ def test_holding_costs_a_fraction_of_opening_a_stream(server, sender):
         return count_executed_lines(lambda: server.http2.receive(data))
 
     assert count_lines("/kv/Put") < 0.5 * count_lines("/kv/Watch")
-
-
-async def test_full_queue_holds_several_calls_of_a_connection_with_few():
-    queue = CallQueue(Rejections(), lambda: (100 - queue.waiting_count, 10**9), reserve=(12, 10**9))
-    queue._remaining_starts = 0
-    counts = []
-    for _ in range(2):
-        sender = Sender()
-        http2 = Http2(bytearray().extend, lambda _: None, queue_by_path=dict.fromkeys(HELD_PATHS, queue))
-        http2.receive(PREFACE)
-        for _ in range(150):
-            http2.receive(sender.call())
-        counts.append(queue.waiting_count)
-    queue.close()
-    assert counts == [100, 104]

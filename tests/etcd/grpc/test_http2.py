@@ -89,10 +89,10 @@ def test_data_is_queued_while_transport_is_paused():
     assert (client.server.unsent_bytes, unsent_at_callback) == (0, [0])
 
 
-def test_cancelled_stream_counts_against_stream_limit_until_handler_ends(monkeypatch):
+def test_cancelled_stream_counts_against_stream_limit_until_handler_ends():
     """Otherwise a client could open and reset unlimited requests, each as costly as a completed request."""
-    monkeypatch.setattr(limits, "MAX_CONCURRENT_CALLS", 2)
     client = Client()
+    client.server.max_calls = 2
     cancelled_ids = []
     for _ in range(2):
         stream_id = client.request(end=False)
@@ -302,7 +302,7 @@ def cancelled_call_frames(count, first=1):
 
 
 def test_client_may_cancel_all_calls_at_once():
-    assert server_after_frames(cancelled_call_frames(limits.MAX_CONCURRENT_CALLS)).streams == {}
+    assert server_after_frames(cancelled_call_frames(limits.MIN_CONCURRENT_CALLS)).streams == {}
 
 
 def test_rapid_resets_close_connection(monkeypatch):

@@ -8,11 +8,9 @@ import pytest
 from h2.connection import H2Connection
 from h2.events import DataReceived, PingAckReceived, StreamEnded
 
-from danube_raft.etcd.api.flow import call_queue
-from danube_raft.etcd.api.flow.rejections import Rejections
 from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc import port as port_module
-from danube_raft.etcd.grpc.frames import END_HEADERS, END_STREAM, PREFACE, FrameType, pack_frame
+from danube_raft.etcd.grpc.frames import END_HEADERS, END_STREAM, FrameType, pack_frame
 from danube_raft.etcd.grpc.headers import ZERO_TABLE_SIZE_UPDATE, encode_header
 from danube_raft.etcd.grpc.port import GrpcPort
 from tests.etcd.api.event_loop import next_iteration
@@ -180,43 +178,6 @@ async def test_ping_ack_is_sent_with_next_response_or_after_delay(monkeypatch, h
             assert connection._output_chunks, "the ack was sent in a separate packet"
             respond(second)
         assert (DataReceived in await events_until(PingAckReceived)) == has_next_response
-        writer.close()
-        await port.drain(0)
-
-
-@pytest.mark.parametrize("message_bytes", [300, 2_000, 16_000])
-async def test_overload_moves_from_the_socket_to_the_queue(monkeypatch, message_bytes):
-    """An iteration ends after a few calls of this size, so their count does not show the overload."""
-    monkeypatch.setattr(port_module, "INPUT_BUDGET_S", 0)
-    monkeypatch.setattr(port_module, "INPUT_CHUNK_BYTES", 20 * message_bytes)
-    monkeypatch.setattr(call_queue, "CAUGHT_UP_S", 0)
-    queue = call_queue.CallQueue(Rejections(), lambda: (10**9, 10**9))
-    stream_ids, waiting_counts, all_started = range(3, 1_000, 2), [], asyncio.Event()
-
-    def serve(exchange):
-        queue.enter(exchange)
-        waiting_counts.append(queue.waiting_count)
-        if exchange.stream_id == stream_ids[-1]:
-            all_started.set()
-
-    block = b"".join(encode_header(*field) for field in REQUEST)
-    data = PREFACE + pack_frame(FrameType.HEADERS, END_HEADERS, 1, ZERO_TABLE_SIZE_UPDATE + block)
-    for stream_id in stream_ids:
-        data += pack_frame(FrameType.HEADERS, END_HEADERS, stream_id, block)
-        data += pack_frame(FrameType.DATA, END_STREAM, stream_id, bytes(message_bytes))
-    with socket.socket() as bound_socket:
-        bound_socket.bind(("127.0.0.1", 0))
-        arrivals = asyncio.Queue()
-        port = GrpcPort(serve, 10, queue_by_path={dict(REQUEST)[":path"]: queue})
-        monkeypatch.setattr(port, "add_connection", arrivals.put_nowait)
-        await port.listen(bound_socket)
-        _, writer = await asyncio.open_connection(*bound_socket.getsockname())
-        connection = await arrivals.get()
-        connection.data_received(data)
-        await asyncio.wait_for(all_started.wait(), 30)
-        assert max(waiting_counts) > 100
-        queue.close()
-        connection.abort()
         writer.close()
         await port.drain(0)
 
