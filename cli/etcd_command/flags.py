@@ -20,7 +20,7 @@ from danube_raft.wire.passwords import BCRYPT_COST
 from .values import BOOL, DURATION, INT, LIST, OBSOLETE, PATH, TEXT, UINT, UINT32, URLS, ValueType, gates, one_of
 
 MAX_CONCURRENT_STREAMS = 10_000
-"""The etcd port's limit on the concurrent calls of one connection."""
+"""The etcd port admits at least this many concurrent calls of one connection."""
 
 
 class Treatment(Enum):
@@ -90,9 +90,9 @@ def _rejected(name: str, value_type: ValueType, reason: str, **conditions: Any) 
     return Flag(name, value_type, Treatment.REJECTED, reason, **conditions)
 
 
-def _fixed_limit(name: str, value_type: ValueType, limit: int) -> Flag:
+def _own_limit(name: str, value_type: ValueType, limit: int) -> Flag:
     """A limit that protects the server. Ignoring a higher value is the safer side, but ignoring a lower one is not."""
-    reason = f"The limit is fixed at {limit:,}. A lower value is rejected, and a higher value has no effect."
+    reason = f"The limit follows the memory, from {limit:,} up. A lower value is rejected, and a higher value has no effect."
     return _rejected(name, value_type, reason, is_harmless=lambda value: value == 0 or value >= limit, limit=limit)
 
 
@@ -206,7 +206,7 @@ _REJECTED_FLAGS = (
     _rejected("bcrypt-cost", UINT,
         f"Passwords are hashed with cost {BCRYPT_COST}. A higher value is rejected, and a lower value has no effect.",
         is_harmless=lambda cost: cost <= BCRYPT_COST),
-    _fixed_limit("max-concurrent-streams", UINT32, MAX_CONCURRENT_STREAMS),
+    _own_limit("max-concurrent-streams", UINT32, MAX_CONCURRENT_STREAMS),
     _rejected("enable-log-rotation", BOOL,
         "The log file is not rotated, and would fill the disk. Log to standard error, or remove the flag and use "
         "logrotate with `copytruncate`."),

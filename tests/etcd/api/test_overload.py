@@ -341,6 +341,7 @@ def test_rejections_end_although_callers_retry_at_once(monkeypatch):
     """The closed loop fits its deadlines, but an outage makes it lose calls."""
     port = Port(monkeypatch, capacity_per_s=100)
     port.node.resumes_at = 6
+    port.link.call_queues[WRITE].window.maximum = 50 * REQUEST_OVERHEAD_BYTES
     create_call = partial(Call, port, [PUT], 5, connection=Connection())
     callers = [keep_in_flight(port, create_call, 40) for _ in range(300)]
     port.run_until(50)

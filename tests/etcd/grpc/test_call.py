@@ -7,7 +7,8 @@ import pytest
 
 from danube_raft.etcd.grpc.call import GrpcCall, Status
 from danube_raft.etcd.grpc.exchange import OUTPUT_BUDGET_S
-from danube_raft.etcd.grpc.limits import MAX_MESSAGE_BYTES
+from danube_raft.etcd.grpc.frames import FrameType, pack_frame
+from danube_raft.etcd.grpc.limits import MAX_FRAME_BYTES, MAX_MESSAGE_BYTES, MESSAGE_START_BYTES
 from tests.etcd.api.event_loop import next_iteration
 from tests.support.etcd.http2_client import REQUEST, Client
 
@@ -87,3 +88,33 @@ async def test_response_in_parts_yields_to_the_event_loop(monkeypatch):
     await next_iteration()
     client.step()
     assert client.response(stream_id)[1] == b"x" * 6
+
+
+def open_long_message(size_bytes):
+    """Start a call whose handler withholds its credit. Returns the client, the stream ID and the announced sizes."""
+    sizes = []
+
+    def serve(exchange):
+        respond_with_size(exchange)
+        client.exchanges.append(exchange)
+        exchange.on_long_message = lambda size: (sizes.append(size), exchange.withhold_credit())
+
+    client = Client(serve)
+    start = (b"\0" + size_bytes.to_bytes(4, "big")).ljust(MESSAGE_START_BYTES, b"\0")
+    return client, client.request(start, end=False), sizes
+
+
+def test_rest_of_a_long_message_waits_for_credit():
+    client, stream_id, sizes = open_long_message(20_000)
+    assert (sizes, client.h2.local_flow_control_window(stream_id)) == ([20_000], 0)
+    client.exchanges[0].grant_credit()
+    client.step()
+    client.h2.send_data(stream_id, bytes(20_005 - MESSAGE_START_BYTES), end_stream=True)
+    client.step()
+    assert client.response(stream_id)[1][5:] == b"20000"
+
+
+def test_client_that_sends_without_credit_is_reset():
+    client, stream_id, _ = open_long_message(1 << 20)
+    client.server.receive(pack_frame(FrameType.DATA, 0, stream_id, bytes(MAX_FRAME_BYTES)) * 4)
+    assert (client.exchanges[0].is_closed, client.server.partial_message_bytes) == (True, 0)

@@ -21,6 +21,7 @@ from danube_raft.etcd.grpc.frames import (
     pack_frame,
 )
 from danube_raft.etcd.grpc.http2 import Http2
+from danube_raft.flow.memory import MemoryAccount
 from tests.support.suite.line_counter import count_executed_lines
 from tests.support.suite.seeds import series
 
@@ -196,7 +197,7 @@ def test_exception_in_a_handler_leaves_no_stream_of_its_connection_open():
         if stream.stream_id == 3:
             raise RuntimeError("a bug")
 
-    queue = CallQueue(Rejections(), lambda: (0, 0))
+    queue = CallQueue(MemoryAccount(), Rejections(), 1 << 20)
     http2 = Http2(bytearray().extend, serve, queue_by_path=dict.fromkeys(HELD_PATHS, queue))
     http2.receive(PREFACE + sender.call())
     with pytest.raises(RuntimeError):

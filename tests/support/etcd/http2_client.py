@@ -42,8 +42,13 @@ class Client:
         """Send a request. Returns its stream ID."""
         stream_id = self.h2.get_next_available_stream_id()
         self.h2.send_headers(stream_id, headers, end_stream=end and not body)
-        if body:
-            self.h2.send_data(stream_id, body, end_stream=end)
+        while body:
+            size = min(self.h2.local_flow_control_window(stream_id), self.h2.max_outbound_frame_size)
+            assert size, "the server has withheld its credit"
+            part, body = body[:size], body[size:]
+            self.h2.send_data(stream_id, part, end_stream=end and not body)
+            if body:
+                self.step()
         self.step()
         return stream_id
 

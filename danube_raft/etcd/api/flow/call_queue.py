@@ -45,15 +45,16 @@ small window would then only leave those idle."""
 SHORT_WAIT_FRACTION: Final = 0.25
 SHORT_WAIT_DURATION_S: Final = 15.0
 """Clients that retry at once would otherwise keep the waits short forever, even if longer ones served them all."""
+LATENCY_MARGIN_FACTOR: Final = 1.5
 MIN_MARGIN_S: Final = 0.05
 """A call is rejected at least this long before its deadline, so that its client learns that it has had no effect."""
 HELD_OVERHEAD_BYTES: Final = 400
 """The memory of a waiting call, besides its `message_bytes`."""
 TIME_SLICE_S: Final = 0.003
 """After starting calls for this long, the port reads its sockets again."""
-BYTES_PER_TURN: Final = 16 * REQUEST_OVERHEAD_BYTES
+MAX_CALLS_PER_TURN: Final = 16
 SWEEP_INTERVAL_S: Final = 0.1
-MAX_LINES_PER_SWEEP: Final = 256
+MAX_LINES_PER_SWEEP: Final = 32
 
 _REJECTION_BLOCK: Final = encode_error(Status.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS)
 
@@ -203,9 +204,11 @@ class CallQueue:
         used_before = window.used
         try:
             self._reject_late_calls(line, now)
-            for call in list(islice(line.values(), BYTES_PER_TURN // REQUEST_OVERHEAD_BYTES)):
+            # All lines together get one window, so that none waits for its next turn much longer than a call takes.
+            ends_at_bytes = min(window.limit, used_before + window.limit / (len(self.lines) or 1))
+            for call in list(islice(line.values(), MAX_CALLS_PER_TURN)):
                 self._start(line, call)
-                if window.used >= min(window.limit, used_before + BYTES_PER_TURN):
+                if window.used >= ends_at_bytes:
                     break
         finally:
             if line:
@@ -244,7 +247,7 @@ class CallQueue:
 
     def _reject_late_calls(self, line: _Line, now: float) -> None:
         """Reject the oldest calls of a line, up to the first that may still wait."""
-        margin_s = max(self._latency_s, MIN_MARGIN_S)
+        margin_s = max(LATENCY_MARGIN_FACTOR * self._latency_s, MIN_MARGIN_S)
         late_calls = []
         for call in line.values():
             # This loop visits every rejected call, so it calls no function.

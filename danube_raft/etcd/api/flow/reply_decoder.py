@@ -56,7 +56,7 @@ class ReplyDecoder:
 
     def decode(self, body: bytes) -> Iterable[WireReply]:
         """Return the replies in a message."""
-        if self._last_frame is None and len(body) <= MAX_IMMEDIATE_REPLY_BYTES:
+        if self._last_frame is None and 0 < len(body) <= MAX_IMMEDIATE_REPLY_BYTES:
             try:
                 reply = decode_reply(body)
             except msgpack.ExtraData:
