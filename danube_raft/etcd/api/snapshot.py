@@ -66,6 +66,8 @@ EXPORT_WAIT_S = 1.0
 """How often a waiting call checks whether there is memory for another export."""
 EXPORTER_BYTES: Final = 64 << 20
 """An export is assumed to need this much memory, plus the size of the store."""
+FREE_MEMORY_DIVISOR: Final = 3
+"""Further exports take at most this fraction of the free memory, because the store and the port need it too."""
 FAILOVER_WAIT_FACTOR: Final = 1.5
 """How long a call waits for a leader, in units of `election_max_ms`."""
 _READ_ONLY_MESSAGE: Final = (
@@ -121,7 +123,7 @@ class SnapshotCalls:
                     has_lock = await self._export_lock.acquire()
             except TimeoutError:
                 export_bytes = EXPORTER_BYTES + (await _read_status(client)).get("state_memory_bytes", 0)
-                planned_bytes = (self._call_count - 1) * export_bytes + client.link.memory.response_bytes
+                planned_bytes = FREE_MEMORY_DIVISOR * (self._call_count - 1) * export_bytes
                 has_memory = client.link.large_reads.has_memory_for(0, planned_bytes)
 
         try:

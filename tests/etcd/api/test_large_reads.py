@@ -13,7 +13,6 @@ from danube_raft.config import Config
 from danube_raft.errors import FutureRevision, PermissionDenied
 from danube_raft.etcd.api import front, gateway, kv, messages
 from danube_raft.etcd.api.client import Client
-from danube_raft.etcd.api.execution import Execution
 from danube_raft.etcd.api.flow import chunks, large_read_queue, response_memory
 from danube_raft.etcd.api.flow.chunks import CHUNK_BYTES, ChunkedMessage
 from danube_raft.etcd.api.flow.large_read_queue import LONG_READ
@@ -86,12 +85,12 @@ class Port:
         self.settle()
         self.node.close()
 
-    def connect(self, is_reading=True):
+    def connect(self, is_reading=True, user=b""):
         handlers = {**front.HANDLERS, "/etcdserverpb.KV/Txn": partial(serve_unary, serve_txn)}
 
         def serve(exchange):
             call = GrpcCall(exchange, messages.METHODS[connection.path].decode)
-            handlers[connection.path](call, Client(self.link, b""))
+            handlers[connection.path](call, Client(self.link, b"", holder=user))
 
         connection = Connection(serve)
         connection.server.buffers = self.buffers
@@ -185,13 +184,9 @@ def test_random_clients_are_all_served_within_the_share(port, seed):
     assert [len(call.response.kvs) for _, call in calls] == [limit for limit, _ in calls]
 
 
-def test_light_user_does_not_wait_for_the_connections_of_a_heavy_user(port, monkeypatch):
-    light_connection = port.connect()
-    monkeypatch.setattr(
-        Execution, "_find_user", lambda execution: execution._exchange.connection is light_connection.server
-    )
-    heavy_calls = [port.start() for _ in range(12)]
-    light_call = port.start(light_connection)
+def test_light_user_does_not_wait_for_the_connections_of_a_heavy_user(port):
+    heavy_calls = [port.start(port.connect(user=b"heavy")) for _ in range(12)]
+    light_call = port.start(port.connect(user=b"light"))
     while not light_call.is_done:
         assert port.step() or port.step()
     assert sum(call.is_done for call in heavy_calls) <= 2 * large_read_queue.MAX_READERS
