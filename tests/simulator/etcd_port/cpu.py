@@ -3,7 +3,7 @@
 A *step* is a call or a return of a function, whether in Python or in C. The profiler counts them, because its clock is
 a counter. Work inside one C function is invisible, so a process also pays for its system calls and for their bytes.
 
-The CPU is about twenty times slower than a real one, so that an overload that outlasts a lease takes few calls.
+The CPU is about 25 times slower than a real one, so that an overload that outlasts a lease takes few calls.
 """
 
 import asyncio
@@ -19,7 +19,9 @@ from tests.simulator.virtual_loop import VirtualLoop
 
 STEP_NS = 5_000
 STEPS_PER_SYSTEM_CALL = 20
-BYTES_PER_STEP = 256
+TCP_BYTES_PER_STEP = 1_024
+IPC_BYTES_PER_STEP = 64
+"""Includes the work of encoding and decoding. Both values give a put of 4 KiB its measured cost, held or served."""
 
 _read_step_count = itertools.count().__next__
 
@@ -56,8 +58,8 @@ class Cpu:
         self.busy_until = math.ceil(ended_ns / 1_000)
         self._on_idle()
 
-    def charge_system_call(self, size_bytes=0):
-        self._step_zero_ns += (STEPS_PER_SYSTEM_CALL + size_bytes // BYTES_PER_STEP) * STEP_NS
+    def charge_system_call(self, size_bytes=0, bytes_per_step=IPC_BYTES_PER_STEP):
+        self._step_zero_ns += (STEPS_PER_SYSTEM_CALL + size_bytes // bytes_per_step) * STEP_NS
 
     def stall(self, duration_us):
         """Make the running process take this much longer."""

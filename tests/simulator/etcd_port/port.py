@@ -13,7 +13,7 @@ from danube_raft.etcd.api.flow.node_socket import SOCKET_QUEUE_FRAMES
 from danube_raft.etcd.grpc.headers import HeaderDecoder
 from danube_raft.node.handler import INTERNAL_CLIENTS, INTERNAL_IDENTITY_PREFIX, KV, FromClient
 from danube_raft.node.transport.client_port import MAX_RECEIVE_QUEUE
-from tests.simulator.etcd_port.cpu import BusyLoop, Cpu
+from tests.simulator.etcd_port.cpu import TCP_BYTES_PER_STEP, BusyLoop, Cpu
 from tests.simulator.etcd_port.node import IPC_DELAY_US
 from tests.simulator.schedule import MS
 
@@ -123,7 +123,7 @@ class SimulatedTransport(asyncio.Transport):
             return
         data = bytes(self.buffer[:MAX_READ_BYTES])
         del self.buffer[:MAX_READ_BYTES]
-        self._port.cpu.charge_system_call(len(data))
+        self._port.cpu.charge_system_call(len(data), TCP_BYTES_PER_STEP)
         self._call_client(self._client.send_frames)
         self._protocol.data_received(data)
         self.notify_port()
@@ -132,7 +132,7 @@ class SimulatedTransport(asyncio.Transport):
         self._port.loop.schedule.at(self._port.cpu.now_us() + NETWORK_DELAY_US, callback, *args)
 
     def write(self, data):
-        self._port.cpu.charge_system_call(len(data))
+        self._port.cpu.charge_system_call(len(data), TCP_BYTES_PER_STEP)
         self._call_client(self._client.receive, bytes(data))
 
     def get_write_buffer_size(self):
