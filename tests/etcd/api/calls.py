@@ -86,7 +86,7 @@ class GrpcCall:
         data = gzip.compress(data, 1) if self._use_gzip else data
         data = memoryview(bytes([self._use_gzip]) + len(data).to_bytes(4) + data)
         while data and b"grpc-status" not in self._headers:
-            if size := min(self._h2.local_flow_control_window(1), self._h2.max_outbound_frame_size):
+            if (size := min(self._h2.local_flow_control_window(1), self._h2.max_outbound_frame_size)) > 0:
                 self._h2.send_data(1, bytes(data[:size]), len(data) <= size and not self._method.is_client_streaming)
                 data = data[size:]
             else:
