@@ -92,7 +92,9 @@ def _rejected(name: str, value_type: ValueType, reason: str, **conditions: Any) 
 
 def _own_limit(name: str, value_type: ValueType, limit: int) -> Flag:
     """A limit that protects the server. Ignoring a higher value is the safer side, but ignoring a lower one is not."""
-    reason = f"The limit follows the memory, from {limit:,} up. A lower value is rejected, and a higher value has no effect."
+    reason = (
+        f"The limit follows the memory, from {limit:,} up. A lower value is rejected, and a higher value has no effect."
+    )
     return _rejected(name, value_type, reason, is_harmless=lambda value: value == 0 or value >= limit, limit=limit)
 
 

@@ -13,7 +13,7 @@ from danube_raft.config.checks import MAX_SEEDS
 from danube_raft.errors import InvalidArgument
 from danube_raft.etcd.api import gateway, lease, monitoring, procedure, scrapes, snapshot
 from danube_raft.etcd.api.auth import calls, logins
-from danube_raft.etcd.api.flow import large_read_queue, large_reads, node_link, reply_queue
+from danube_raft.etcd.api.flow import large_read_queue, large_reads
 from danube_raft.etcd.api.watches import progress, shares, stream
 from danube_raft.etcd.grpc import limits as grpc_limits
 from danube_raft.kv import limits as kv_limits
@@ -104,9 +104,7 @@ VALUES = {
     "JSON body": [gateway.JSON_BYTES_PER_PROTOBUF_BYTE],
     "Keys in LeaseTimeToLive": [limits.MAX_READ_BYTES],
     "Calls that wait to be started": [],
-    "Pending requests of all users": [node_link.MAX_PENDING_REQUESTS, node_link.MAX_QUEUE_BYTES],
     "Waiting [large reads]": [large_read_queue.WAITING_OVERHEAD_BYTES],
-    "Results that wait to be translated": [reply_queue.MAX_QUEUED_BYTES],
     "Restarts of a large read": [large_reads.MAX_RESTARTS],
     "Watches": [shares.MAX_WATCHES_PER_ETCD_PORT],
     "One revision in a watch": [],
@@ -117,10 +115,10 @@ VALUES = {
     "Snapshot calls": [snapshot.MAX_SNAPSHOT_CALLS],
     "Waiting scrapes of `/metrics`": [scrapes.MAX_WAITING_SCRAPES],
     "Connections at `etcd_metrics_listen`": [monitoring.MAX_MONITORING_CONNECTIONS],
-    "Calls per connection": [grpc_limits.MAX_CONCURRENT_CALLS],
+    "Calls per connection": [grpc_limits.MIN_CONCURRENT_CALLS],
     "HTTP/2 frame": [grpc_limits.MAX_FRAME_BYTES],
     "Headers of a request": [grpc_limits.MAX_HEADER_BYTES, grpc_limits.MAX_HEADER_FRAMES],
-    "Incomplete requests of a connection": [grpc_limits.MAX_PARTIAL_MESSAGE_BYTES, grpc_limits.MIN_PARTIAL_MESSAGES],
+    "Start of a message that the port accepts unasked": [grpc_limits.MESSAGE_START_BYTES],
     "Incomplete requests of all connections": [],
     "Canceled calls of a connection that had started": [
         grpc_limits.MAX_STREAM_RESET_BURST,

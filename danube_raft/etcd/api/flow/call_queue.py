@@ -46,14 +46,14 @@ SHORT_WAIT_FRACTION: Final = 0.25
 SHORT_WAIT_DURATION_S: Final = 15.0
 """Clients that retry at once would otherwise keep the waits short forever, even if longer ones served them all."""
 LATENCY_MARGIN_FACTOR: Final = 1.5
-MIN_MARGIN_S: Final = 0.05
-"""A call is rejected at least this long before its deadline, so that its client learns that it has had no effect."""
+SWEEP_INTERVAL_S: Final = 0.1
+MIN_MARGIN_S: Final = 1.5 * SWEEP_INTERVAL_S
+"""A sweep thus rejects a call before its deadline, so that its client learns that it has had no effect."""
 HELD_OVERHEAD_BYTES: Final = 400
 """The memory of a waiting call, besides its `message_bytes`."""
 TIME_SLICE_S: Final = 0.003
 """After starting calls for this long, the port reads its sockets again."""
 MAX_CALLS_PER_TURN: Final = 16
-SWEEP_INTERVAL_S: Final = 0.1
 MAX_LINES_PER_SWEEP: Final = 32
 
 _REJECTION_BLOCK: Final = encode_error(Status.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS)

@@ -246,7 +246,7 @@ class NodeLink:
     def _try_send_frame(self) -> bool:
         """Send as many requests as every node accepts in one frame. Those of a user stay in order."""
         parts_by_user: defaultdict[bytes, list[bytes]] = defaultdict(list)
-        frame_ids = []
+        frame_ids: list[int] = []
         frame_bytes = 0
         for request_id, (user, packed) in islice(self._unsent.items(), GUARANTEED_REQUESTS_PER_FRAME):
             frame_bytes += len(packed) + (0 if user in parts_by_user else len(user))
@@ -339,6 +339,7 @@ class NodeLink:
         """Close the connection."""
         for timer in (self._timeout_sweep_timer, *self._reply_timers.values()):
             timer.cancel()
-        for queue in (*self.call_queues.values(), self.cpu_queue):
+        for queue in self.call_queues.values():
             queue.close()
+        self.cpu_queue.close()
         self._socket.close()
