@@ -29,7 +29,7 @@ from danube_raft.etcd.grpc.held_requests import NO_QUEUES, QueueByPath
 from danube_raft.etcd.grpc.http1 import Http1
 from danube_raft.etcd.grpc.http2 import Http2
 from danube_raft.etcd.grpc.listener import Listener, peer_host
-from danube_raft.etcd.grpc.send_buffers import CREDIT_FRACTION, LARGE_FRACTION, SendBuffers
+from danube_raft.etcd.grpc.send_buffers import CREDIT_FRACTION, SendBuffers
 
 LIMIT_CHECK_INTERVAL_S = 1.0
 """Interval between checks of the connection limits."""
@@ -511,7 +511,6 @@ class GrpcPort:
     def _shed_connections(self) -> None:
         """Close slow connections, the largest first, for each share of the memory that they have used up."""
         buffers = self.buffers
-        share_bytes = buffers.memory.response_bytes
         # The share may have changed.
         buffers.add(0)
         usages = {connection: connection.check_buffers() for connection in tuple(self.active_connections)}
@@ -522,11 +521,11 @@ class GrpcPort:
 
         slow_usages = {connection: usage for connection, usage in usages.items() if usage.is_slow}
         if buffers.is_full:
-            excess_bytes = buffers.total_bytes - int(CREDIT_FRACTION * share_bytes)
+            excess_bytes = buffers.total_bytes - int(CREDIT_FRACTION * buffers.memory.response_bytes)
             _close_largest(slow_usages, attrgetter("response_bytes"), excess_bytes, "unread responses")
         elif buffers.read_wait_checks:
             # With only a little room, the next read would soon wait again.
-            excess_bytes = buffers.large_bytes - int(LARGE_FRACTION * share_bytes) // 4
+            excess_bytes = sum(usage.large_bytes for usage in usages.values()) * 3 // 4
             _close_largest(slow_usages, attrgetter("large_bytes"), excess_bytes, "unread responses")
         if buffers.read_wait_checks is not None:
             buffers.read_wait_checks += 1

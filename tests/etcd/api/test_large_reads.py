@@ -192,6 +192,14 @@ def test_light_user_does_not_wait_for_the_connections_of_a_heavy_user(port):
     assert sum(call.is_done for call in heavy_calls) <= 2 * large_read_queue.MAX_READERS
 
 
+def test_list_with_a_limit_does_not_wait_for_whole_lists_of_new_clients(port):
+    lists = [port.start() for _ in range(12)]
+    page = port.start(**ALL_KEYS, limit=5)
+    while not page.is_done:
+        assert port.step() or port.step()
+    assert sum(call.is_done for call in lists) <= 2 * large_read_queue.MAX_READERS
+
+
 def test_unread_response_of_any_size_blocks_nobody(port):
     port.start(port.connect(is_reading=False), "Txn", success=[{"request_range": ALL_KEYS}] * 10)
     port.settle()

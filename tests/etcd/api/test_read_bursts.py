@@ -9,7 +9,7 @@ import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from urllib.parse import unquote
 from urllib.request import urlopen
 
@@ -66,7 +66,8 @@ class Connection:
 
     def receive(self, max_bytes=1 << 20):
         received = self.socket.recv(max_bytes)
-        assert received, "the server closed the connection"
+        if not received:
+            raise ConnectionResetError("the server closed the connection")
         data, offset = self._buffer + received, 0
         while (end := offset + 9 + int.from_bytes(data[offset : offset + 3])) <= len(data):
             kind, flags, stream_id = data[offset + 3], data[offset + 4], int.from_bytes(data[offset + 5 : offset + 9])
@@ -249,9 +250,10 @@ def list_behind_slow_readers(server, reader_count, path=None):
             return False
         with closing(Connection(server.address)) as connection:
             connection.start("Range", **FLEET)
-            while connection.sizes:
-                connection.receive(1 << 20 if is_done.wait(0.05) else 50_000)
-            return type(connection.outcomes[0]) is str
+            with suppress(ConnectionError):
+                while connection.sizes:
+                    connection.receive(1 << 20 if is_done.wait(0.05) else 50_000)
+            return not connection.outcomes or type(connection.outcomes[0]) is str
 
     with ThreadPoolExecutor(reader_count) as pool:
         readers = [pool.submit(read_slowly) for _ in range(reader_count)]

@@ -115,7 +115,9 @@ class LargeReadQueue:
             self._hold(read, held_bytes)
         else:
             self._waiting_bytes += read.waiting_bytes
-            self._waiting.push(read.user, read.exchange.connection, read)
+            # Without authentication, every connection is a new user, and only the request hints at its cost.
+            has_limit = read.share is not None and read.share.operation.limit is not None
+            self._waiting.push(read.user, read.exchange.connection, read, first_cost=0 if has_limit else 1)
         read.resume = resume
         self.advance()
 
