@@ -21,4 +21,4 @@ class Ticket(NamedTuple):
 
     def for_second_line(self) -> Ticket:
         """The ticket of a request that must not wait behind the others of its connection, whose IDs are odd."""
-        return self._replace(connection=self.connection + 1)
+        return self._replace(connection=self.connection + self.connection % 2)

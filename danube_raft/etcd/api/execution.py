@@ -196,8 +196,9 @@ class Execution:
         if timeout_ms is None:
             timeout_ms = remaining_ms if remaining_ms < self._node_timeout_ms else self._node_timeout_ms
         else:
-            # A request with a timeout of its own waits for other clients, or for work that is paced.
-            self._leave_window()
+            if operation.declaration.kind != WRITE:
+                # It waits for other clients.
+                self._leave_window()
             if timeout_ms == WAIT_UNTIL_CLIENT_DEADLINE:
                 timeout_ms = remaining_ms
 

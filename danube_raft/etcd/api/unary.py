@@ -34,7 +34,7 @@ log = logging.getLogger("danube_raft.etcd")
 class _UnaryCall:
     """The handlers of a unary call. One object takes less time to allocate than a closure for each of them.
 
-    A call either has room in the window of its queue, or else holds memory of the account until it ends.
+    A call takes room in the window of its queue. One that passes the queues holds memory of the account instead.
     """
 
     _service: Service
@@ -64,8 +64,9 @@ class _UnaryCall:
         exchange.is_working = True
         self._request = request
 
-        if self._ticket is not None:
-            self._execute_in_turn()
+        if self._ticket is not None and self._queue is not None:
+            self._queue.leave_upload(self)
+            self._take_turn(exchange.message_bytes)
         elif not self._is_waiting:
             is_release = self._detect_release is not None and self._detect_release(request)
             if self._queue is None or is_release:
@@ -114,14 +115,24 @@ class _UnaryCall:
         assert self._queue is not None
         exchange = self._call.exchange
         self._ticket = self._client.issue_ticket(exchange, message_bytes)
-        self._queue.enter(self._ticket)
         if self._request is None:
-            exchange.on_close = self._leave_window
+            self._queue.enter_upload(self, self._ticket)
+            exchange.on_close = self._abandon_upload
             exchange.grant_credit()
-        elif self._is_costly:
-            self._execute_in_turn()
+            return
+
+        self._queue.enter(self._ticket)
+        if self._is_costly and message_bytes > MESSAGE_START_BYTES:
+            exchange.on_close = self._leave_window
+            self._client.link.cpu_queue.add(self._ticket, self._execute)
         else:
             self._execute()
+
+    def _abandon_upload(self) -> None:
+        assert self._queue is not None
+        self._queue.leave_upload(self)
+        self._ticket = None
+        self._leave_window()
 
     def _leave_window(self) -> None:
         """The call has ended before its procedure started."""
@@ -130,14 +141,6 @@ class _UnaryCall:
         self._call.exchange.on_close = ignore
         self._ticket = None
         self._call.finish(status=Status.CANCELLED, text="context canceled")
-
-    def _execute_in_turn(self) -> None:
-        assert self._ticket is not None
-        if self._is_costly and self._call.exchange.message_bytes > MESSAGE_START_BYTES:
-            self._call.exchange.on_close = self._leave_window
-            self._client.link.cpu_queue.add(self._ticket, self._execute)
-        else:
-            self._execute()
 
     def _execute(self) -> None:
         if (ticket := self._ticket) is None:

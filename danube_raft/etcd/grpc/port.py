@@ -35,6 +35,8 @@ LIMIT_CHECK_INTERVAL_S = 1.0
 """Interval between checks of the connection limits."""
 SLOW_BUFFER_CHECKS = 3
 """A connection is slow if it needs more than this many intervals to transfer as much as it buffers."""
+STALLED_BUFFER_CHECKS = 30
+"""The same, for a connection that has almost stopped."""
 FLUSH_THRESHOLD_BYTES = 128 << 10
 """Larger output is flushed before the event-loop iteration ends, so that the transport can apply backpressure."""
 INPUT_BUDGET_S = 0.003
@@ -56,6 +58,7 @@ class BufferUsage(NamedTuple):
 
     is_slow: bool
     """Whether it has held the memory since the previous check, and has transferred little of it."""
+    is_stalled: bool
     request_bytes: int
     """Incomplete messages."""
     response_bytes: int
@@ -273,10 +276,12 @@ class HttpConnection(asyncio.Protocol):
             response_bytes += protocol.unsent_bytes
 
         buffered_bytes = request_bytes + response_bytes
-        is_slow = self._transferred_bytes * SLOW_BUFFER_CHECKS < min(buffered_bytes, self._last_buffered_bytes)
+        kept_bytes = min(buffered_bytes, self._last_buffered_bytes)
+        is_slow = self._transferred_bytes * SLOW_BUFFER_CHECKS < kept_bytes
+        is_stalled = self._transferred_bytes * STALLED_BUFFER_CHECKS < kept_bytes
         self._transferred_bytes = 0
         self._last_buffered_bytes = buffered_bytes
-        return BufferUsage(is_slow, request_bytes, response_bytes, large_bytes)
+        return BufferUsage(is_slow, is_stalled, request_bytes, response_bytes, large_bytes)
 
     def abort(self) -> None:
         """Close the connection and discard buffered output."""
@@ -519,14 +524,15 @@ class GrpcPort:
         excess_bytes = sum(usage.request_bytes for usage in usages.values()) - buffers.memory.request_bytes
         _close_largest(usages, attrgetter("request_bytes"), excess_bytes, "incomplete requests")
 
-        slow_usages = {connection: usage for connection, usage in usages.items() if usage.is_slow}
         if buffers.is_full:
+            slow_usages = {connection: usage for connection, usage in usages.items() if usage.is_slow}
             excess_bytes = buffers.total_bytes - int(CREDIT_FRACTION * buffers.memory.response_bytes)
             _close_largest(slow_usages, attrgetter("response_bytes"), excess_bytes, "unread responses")
         elif buffers.read_wait_checks:
             # With only a little room, the next read would soon wait again.
             excess_bytes = sum(usage.large_bytes for usage in usages.values()) * 3 // 4
-            _close_largest(slow_usages, attrgetter("large_bytes"), excess_bytes, "unread responses")
+            stalled_usages = {connection: usage for connection, usage in usages.items() if usage.is_stalled}
+            _close_largest(stalled_usages, attrgetter("large_bytes"), excess_bytes, "unread responses")
         if buffers.read_wait_checks is not None:
             buffers.read_wait_checks += 1
 

@@ -5,13 +5,13 @@ Whatever can wait stops before the share is used up, and so before anything is l
     1/2 in large responses    large reads wait
     3/4                       the credit of all connections together; beyond its credit, a connection's watches pause
     7/8                       the share is *full*: all watches and large reads wait
-    all of it                 a call whose response would have to be queued is reset
+    all, and the overdraft    a call whose response would have to be queued is reset
 
 A connection's credit is what the connections leave of the three quarters. So n slow connections converge on equal
 parts, one part stays free for the next, and no connection is visited to compute it.
 
 One rule applies to a client that does not read (`port.py`): its connection is closed, the largest first, while the
-share is full or large reads make no progress. Otherwise it has `SLOW_READER_TIMEOUT_S`.
+share is full, or if it has almost stopped while large reads wait. Otherwise it has `SLOW_READER_TIMEOUT_S`.
 """
 
 from __future__ import annotations
@@ -56,9 +56,9 @@ class SendBuffers:
         return not self.is_full and self.large_bytes < LARGE_FRACTION * self.memory.response_bytes
 
     @property
-    def max_credit_bytes(self) -> float:
-        """The credit of a connection if no other holds anything."""
-        return CREDIT_FRACTION * self.memory.response_bytes / 2
+    def max_message_bytes(self) -> float:
+        """The largest message that may be queued at once. It leaves its connection room for as much again."""
+        return CREDIT_FRACTION * (self.memory.response_bytes + self.memory.overdraft_bytes) / 2
 
     def has_credit(self, queued_bytes: int) -> bool:
         """Whether a connection that has this much queued may get more events."""
@@ -66,6 +66,6 @@ class SendBuffers:
 
     def is_over_limit(self, queued_bytes: int) -> bool:
         """Whether a connection that has this much queued must not queue another response."""
-        share_bytes = self.memory.response_bytes
+        share_bytes = self.memory.response_bytes + self.memory.overdraft_bytes
         fraction = SMALL_QUEUE_FRACTION if self.total_bytes > share_bytes else CREDIT_FRACTION
         return queued_bytes > fraction * share_bytes

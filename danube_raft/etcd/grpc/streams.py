@@ -363,7 +363,9 @@ class Streams(Connection):
     def connection_lost(self) -> None:
         """Abort all streams because the connection is closed."""
         for stream in list(self.streams.values()):
-            self._abort_stream(stream)
+            # The memory that one stream frees can start and end the call of another.
+            if not stream.is_closed:
+                self._abort_stream(stream)
 
     def _abort_stream(self, stream: Stream) -> None:
         del self.streams[stream.stream_id]

@@ -1,6 +1,7 @@
 """Large reads on a stepped node, with small thresholds: they wait for memory, and return what a small read returns."""
 
 import random
+import time
 from collections import Counter
 from contextlib import closing
 from functools import partial
@@ -27,6 +28,7 @@ from danube_raft.kv.record import DELETE_RESERVE_BYTES_PER_KEY
 from danube_raft.node.memory_budget import MAX_RESERVE_BYTES
 from danube_raft.node.system.memory import MemoryLimit
 from tests.etcd.api.stepped_link import SteppedLink
+from tests.support.etcd.http2_client import REQUEST
 from tests.support.etcd.http2_client import Client as Connection
 from tests.support.stepped.stepped_node import SteppedNode
 from tests.support.suite.seeds import series
@@ -253,6 +255,23 @@ def test_account_follows_the_limit_and_the_store(port):
         memory.update({"memory_limit_bytes": limit_mib << 20, "state_memory_bytes": store_mib << 20})
         shares.append(port.memory.response_bytes >> 20)
     assert shares == [46, 206, 80]
+
+
+def test_lost_connection_frees_its_memory_although_its_waiting_reads_end_meanwhile(port, monkeypatch):
+    connection = port.connect(is_reading=False)
+    with monkeypatch.context() as patch:
+        patch.setattr(connection, "request", partial(connection.request, headers=(*REQUEST, ("grpc-timeout", "100S"))))
+        for _ in range(8):
+            port.start(connection)
+    port.settle()
+    port.start(connection, method="RangeStream", **ALL_KEYS)
+    port.start(connection)
+    port.settle()
+    monkeypatch.setattr("danube_raft.etcd.api.execution.monotonic", lambda: time.monotonic() + 200)
+    connection.server.connection_lost()
+    port.connections.remove(connection)
+    port.settle()
+    assert (len(connection.server.streams), port.buffers.total_bytes) == (0, 0)
 
 
 @pytest.fixture(params=[3, KEY_COUNT], ids=["short", "long"])

@@ -453,14 +453,26 @@ def test_long_messages_wait_at_their_client(port):
     port.assert_is_empty()
 
 
-def test_client_that_stops_sending_its_long_messages_blocks_nobody(port):
-    connection = Connection()
+@pytest.mark.parametrize("other_user", [b"frozen", b"other"])
+def test_client_that_stops_sending_its_long_messages_blocks_nobody(port, other_user):
+    connection = Connection(b"frozen")
     for _ in range(100):
         Call(port, [PUT], 20, connection=connection, message_bytes=1 << 20).exchange.grant_credit = ignore
-    calls = [Call(port, [PUT], 1, 0.5 + number, message_bytes=size) for number, size in enumerate([0, 1 << 20] * 5)]
+    create_call = partial(Call, port, [PUT], 2, connection=Connection(other_user))
+    calls = [create_call(0.5 + number, message_bytes=size) for number, size in enumerate([0, 1 << 20] * 5)]
+    calls += port.offer(random.Random(1), 0.5, 0.5, 15, create_call)
     port.run_until(21)
     assert set(count_outcomes(calls)) == {"ok"}
     port.assert_is_empty()
+
+
+def test_write_with_a_timeout_of_its_own_stays_in_the_window(port):
+    port.node.resumes_at, connection = 10, Connection()
+    port.link.call_queues[WRITE].window.maximum = 20 * REQUEST_OVERHEAD_BYTES
+    for _ in range(100):
+        Call(port, [PUT._replace(timeout_ms=procedure.WAIT_UNTIL_CLIENT_DEADLINE), PUT], 30, connection=connection)
+    port.run_until(5)
+    assert len(port.node.timeouts_ms) <= 20
 
 
 # ---------------------------------------------------------------- deadlines and CPU time

@@ -156,7 +156,7 @@ async def test_stalled_client_does_not_pause_a_client_that_is_less_behind(watch_
     for _ in range(3):
         node.write(1)
         node.step()
-    assert stalled_call.client.server.unsent_bytes > light_call.link.large_reads.buffers.max_credit_bytes
+    assert stalled_call.client.server.unsent_bytes > light_call.link.large_reads.buffers.max_message_bytes
     assert light_call.link.one_way_requests == []
 
 
@@ -170,6 +170,7 @@ async def test_watches_pause_before_the_port_would_close_their_connection(limit_
     store_bytes = store_fraction * largest_store_bytes(limit_mib << 20)
     link.memory.update(limit_mib << 20, required_memory_bytes(store_bytes))
     link.memory.response_bytes //= 64
+    link.memory.overdraft_bytes = 0
     for call in calls:
         create_watches(call, 1)
         link.watch_callbacks[-1](reply_at(1, 1, 1))

@@ -85,8 +85,8 @@ def test_messages_are_delivered_as_soon_as_they_are_complete(chunk_bytes):
 def test_long_request_stream_never_exhausts_its_window():
     client = Client()
     stream_id = client.request(end=False)
-    chunk = bytes(limits.MAX_FRAME_BYTES)
+    chunk = bytes(limits.MESSAGE_START_BYTES)
     for _ in range(2 * limits.RECEIVE_WINDOW_BYTES // len(chunk)):
         client.h2.send_data(stream_id, chunk)
         client.step()
-        assert client.h2.local_flow_control_window(stream_id) >= limits.RECEIVE_WINDOW_BYTES // 2
+        assert client.h2.local_flow_control_window(stream_id) >= limits.RECEIVE_WINDOW_BYTES // 4

@@ -98,7 +98,8 @@ class Callers:
         password_error = None if accepts_passwords else plaintext_credentials_error
         may_see_status = name and not token and self.policy.shows_status_to_any_certificate
         observer = INTERNAL_SUPERUSER if may_see_status else None
-        holder = credentials.token.partition(b".")[0] or credentials.name
+        # Only the kv-server verifies a token, so no token may give the holder of a certificate.
+        holder = credentials.token.partition(b".")[0] or (credentials.name and b"." + credentials.name)
         return Client(
             self._link,
             user,

@@ -11,7 +11,8 @@ Invariants:
 - Once a call of a connection was late, its other calls are late after a quarter of their timeout, for a while.
   In a lasting overload, every call would otherwise be served at the last moment.
 - A user with less than an equal share of the window may always start a call, so the load can reach twice the limit.
-  The calls in flight may be slow, or belong to a client that has stopped sending.
+  The calls in flight may be slow.
+- The *upload* of a long message cannot keep its room while others wait, because its client may have stopped.
 """
 
 from __future__ import annotations
@@ -100,6 +101,7 @@ class CallQueue:
         self._order: FairQueue[_Line] = FairQueue()
         """Each line once. One that has become empty stays until its turn."""
         self._load_by_user: dict[Hashable, int] = {}
+        self._uploads: OrderedDict[object, Ticket] = OrderedDict()
         self._is_starting = False
         """Whether a call is leaving the queue, so that it must not wait again."""
 
@@ -245,6 +247,10 @@ class CallQueue:
             self.lines.move_to_end(line.connection)
             self._start_within_share(line, now)
 
+        kept_bytes = self.window.used - MIN_WINDOW_BYTES
+        while self._uploads and self.window.used > kept_bytes:
+            self.leave_upload(next(iter(self._uploads)))
+
     def _reject_late_calls(self, line: _Line, now: float) -> None:
         """Reject the oldest calls of a line, up to the first that may still wait."""
         margin_s = max(LATENCY_MARGIN_FACTOR * self._latency_s, MIN_MARGIN_S)
@@ -303,6 +309,18 @@ class CallQueue:
                 self._adapt(monotonic())
         if self.lines and self._advance_handle is None:
             self._schedule()
+
+    def enter_upload(self, call: object, ticket: Ticket) -> None:
+        """Reserve room for a call whose client may now send its message. `leave_upload` must follow."""
+        self._uploads[call] = ticket
+        self.enter(ticket)
+        if ticket is self._timed_ticket:
+            self._timed_ticket = None
+
+    def leave_upload(self, call: object) -> None:
+        """Free that room, unless a sweep has done so."""
+        if (ticket := self._uploads.pop(call, None)) is not None:
+            self.leave(ticket, has_completed=False)
 
     def _adapt(self, now: float) -> None:
         self._latency_s = max(now - self._timed_since, MIN_MARGIN_S)

@@ -45,7 +45,7 @@ class LargeRevision:
         """Whether the node has the memory to build a response from the parts, and the port to buffer it."""
         held_bytes = self._held_bytes
         planned_bytes = self._planned_bytes
-        if held_bytes > self._large_reads.buffers.max_credit_bytes:
+        if held_bytes > self._large_reads.buffers.max_message_bytes:
             # The port could close the connection, and the client would ask again.
             return False
         if held_bytes + planned_bytes <= MAX_UNCHECKED_BYTES:
