@@ -13,12 +13,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from danube_raft.errors import Timeout, Uncertain
 from danube_raft.etcd.api.flow.call_queue import CallQueue
 from danube_raft.etcd.api.flow.large_read_queue import LargeRead, LargeResult, WaitForMemory
-from danube_raft.etcd.api.flow.node_link import CONNECTION_LOST_REPLY
+from danube_raft.etcd.api.flow.node_link import CONNECTION_LOST_REPLY, NodeLink
 from danube_raft.etcd.api.procedure import (
     NODE_REQUEST_TIMEOUT_MS,
     OBSERVER,
@@ -42,9 +42,6 @@ from danube_raft.wire.lease_operations import LockWaiterOp
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.watch_operations import WatchPollOp
 
-if TYPE_CHECKING:
-    from danube_raft.etcd.api.client import Client
-
 _WATCH_POLL_OP_NAME = WatchPollOp.declaration.name
 """The operation with which a procedure waits for changes by other clients."""
 _CANCELLABLE_READ_OP_NAMES = tuple(op.declaration.name for op in (RangeOp, LockWaiterOp, LeadershipPollOp))
@@ -54,11 +51,25 @@ _TIMEOUT_CODES = (Timeout.code, Uncertain.code)
 log = logging.getLogger("danube_raft.etcd")
 
 
+class _Client(Protocol):
+    """The part of `client.Client` that an execution needs."""
+
+    @property
+    def link(self) -> NodeLink: ...
+    @property
+    def user(self) -> bytes: ...
+    @property
+    def host(self) -> str: ...
+    @property
+    def observer(self) -> bytes | None: ...
+    def translate_error(self, reply: WireReply) -> EtcdError: ...
+
+
 @dataclass(slots=True, eq=False, repr=False)
 class Execution:
     """A running procedure. Each reply from the node advances it by one step."""
 
-    _client: Client
+    _client: _Client
     _procedure: Procedure
     _on_result: Callable[[Any], None]
     _on_error: Callable[[EtcdError], None]

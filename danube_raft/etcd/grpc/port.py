@@ -44,6 +44,7 @@ INPUT_BUDGET_S = 0.003
 iteration. One read can hold thousands of requests, and other clients would wait for all of them."""
 INPUT_CHUNK_BYTES = 16 << 10
 """Input that is processed between two checks of that time."""
+LARGE_READ_BYTES = 64 << 10
 MAX_FLUSH_DELAY_S = 0.1
 """Maximum delay of a ping ack that waits to be sent with a response. Client keepalive timeouts are in seconds."""
 GO_BANDWIDTH_PING_ACK = pack_frame(FrameType.PING, ACK, 0, bytes((2, 4, 16, 16, 9, 14, 7, 7)))
@@ -146,6 +147,7 @@ class HttpConnection(asyncio.Protocol):
             self._protocol.buffers = self._port.buffers
             self._partial_preface = b""
 
+        self._protocol.is_behind = len(data) >= LARGE_READ_BYTES
         if self._input_backlog:
             self._input_backlog += data
         else:
@@ -178,6 +180,7 @@ class HttpConnection(asyncio.Protocol):
         self._input_backlog = b""
         if self._protocol is None or self._transport.is_closing():
             return
+        self._protocol.is_behind = True
         try:
             self._process_input(self._protocol, data)
         except Exception:

@@ -52,9 +52,11 @@ MIN_MARGIN_S: Final = 1.5 * SWEEP_INTERVAL_S
 """A sweep thus rejects a call before its deadline, so that its client learns that it has had no effect."""
 HELD_OVERHEAD_BYTES: Final = 400
 """The memory of a waiting call, besides its `message_bytes`."""
-TIME_SLICE_S: Final = 0.003
+TIME_SLICE_S: Final = 0.02
 """After starting calls for this long, the port reads its sockets again."""
 MAX_CALLS_PER_TURN: Final = 16
+MAX_CALLS_PER_SHORT_TURN: Final = 4
+"""A connection that is behind starts only these before the next read, because a socket hides deadlines and renewals."""
 MAX_LINES_PER_SWEEP: Final = 32
 
 _REJECTION_BLOCK: Final = encode_error(Status.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS)
@@ -118,10 +120,12 @@ class CallQueue:
 
     def must_wait(self, connection: Connection, headers: Headers, message_bytes: int) -> bool:
         """Whether a new call must be added, instead of starting now."""
-        if self._is_starting or (not self.lines and self.window.used < self.window.limit):
+        if self._is_starting:
             return False
-        if connection in self.lines:
+        if connection.is_behind or connection in self.lines:
             return True
+        if not self.lines and self.window.used < self.window.limit:
+            return False
         return not self._is_within_share(self.find_user(connection, headers), message_bytes)
 
     def _is_within_share(self, user: Hashable, message_bytes: int) -> bool:
@@ -194,21 +198,26 @@ class CallQueue:
         ends_at = now + TIME_SLICE_S
         try:
             while self._order.items_by_user and window.used < window.limit and now < ends_at:
-                self._take_turn(self._order.pop(), now)
+                line = self._order.pop()
+                if line.connection.is_behind:
+                    line.connection.is_behind = False
+                    self._take_turn(line, now, MAX_CALLS_PER_SHORT_TURN)
+                    break
+                self._take_turn(line, now, MAX_CALLS_PER_TURN)
                 now = monotonic()
         finally:
             self._advance_handle = None
             if self._order.items_by_user:
                 self._schedule()
 
-    def _take_turn(self, line: _Line, now: float) -> None:
+    def _take_turn(self, line: _Line, now: float, max_calls: int) -> None:
         window = self.window
         used_before = window.used
         try:
             self._reject_late_calls(line, now)
             # All lines together get one window, so that none waits for its next turn much longer than a call takes.
             ends_at_bytes = min(window.limit, used_before + window.limit / (len(self.lines) or 1))
-            for call in list(islice(line.values(), MAX_CALLS_PER_TURN)):
+            for call in list(islice(line.values(), max_calls)):
                 self._start(line, call)
                 if window.used >= ends_at_bytes:
                     break
