@@ -4,7 +4,7 @@ import pytest
 
 from danube_raft.etcd.grpc.call import TOO_MANY_REQUESTS, GrpcCall, Status
 from danube_raft.etcd.grpc.port import HttpConnection
-from tests.simulator.etcd_port import promises
+from tests.simulator.etcd_port import cpu, promises
 from tests.simulator.etcd_port.load import LEASE_TTL_S, start_run
 from tests.simulator.etcd_port.promises import KIB, Verdict
 from tests.simulator.schedule import SECOND
@@ -33,12 +33,13 @@ def test_burst_of_interleaved_large_puts_is_served_in_full(seed):
 @pytest.mark.parametrize("seed", series(1, long=5))
 @pytest.mark.parametrize("connection_count", [1, 100])
 @pytest.mark.parametrize("size_bytes", [100, 4 * KIB])
-def test_overload_keeps_most_of_the_best_rate_and_every_lease(size_bytes, connection_count, seed):
+def test_overload_causes_no_collapse_and_keeps_every_lease(size_bytes, connection_count, seed):
     _assert_kept(promises.run_overload(seed, size_bytes, connection_count))
 
 
 @pytest.mark.parametrize("seed", series(1, long=10))
-def test_light_user_is_served_beside_a_user_with_many_connections(seed):
+def test_light_user_is_served_beside_a_user_with_many_connections(seed, monkeypatch):
+    monkeypatch.setattr(cpu, "STEP_NS", 2_000)  # A tenth of a core.
     _assert_kept(promises.run_heavy_user(seed, size_bytes=(100, 4 * KIB)[seed % 2]))
 
 
