@@ -231,7 +231,11 @@ class Http2(HoldingConnection):
             stream.on_data(data)
         if flags & END_STREAM:
             stream.on_end()
-        elif stream.receive_window < limits.MESSAGE_START_BYTES // 2 and not stream.is_credit_withheld:
+        elif (
+            stream.received_bytes > limits.MESSAGE_START_BYTES // 2
+            and stream.receive_window < limits.RECEIVE_WINDOW_BYTES // 2
+            and not stream.is_credit_withheld
+        ):
             stream.grant_credit()
 
     def _complete_request(self, stream: Stream) -> None:

@@ -154,7 +154,7 @@ def test_flags_become_settings(command_line, expected):
         ("--discovery-srv example.invalid", "cannot use discovery"),
         ("--proxy on", "v2 proxy"),
         ("--bcrypt-cost 11", "cost 10"),
-        ("--max-concurrent-streams 100", "fixed at 10,000"),
+        ("--max-concurrent-streams 100", "from 10,000 up"),
         ("--enable-log-rotation", "not rotated"),
         ("--auth-token jwt,pub-key=/k", "another issuer"),
         ("--auth-token=", "simple or jwt"),

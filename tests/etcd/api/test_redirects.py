@@ -216,7 +216,7 @@ class GoCall:
 
 def leaderless_endpoint():
     endpoint = redirects.Redirects()
-    endpoint.id = 1  # It also stands for the connection to it.
+    endpoint.id, endpoint.is_behind = 1, False  # It also stands for the connection to it.
     endpoint.leader_changed(False, 0)
     return endpoint
 
