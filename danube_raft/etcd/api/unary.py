@@ -65,8 +65,11 @@ class _UnaryCall:
         self._request = request
 
         if self._ticket is not None and self._queue is not None:
-            self._queue.leave_upload(self)
-            self._take_turn(exchange.message_bytes)
+            if self._ticket.cost != exchange.message_bytes + REQUEST_OVERHEAD_BYTES:
+                # The message was compressed.
+                self._ticket = self._client.issue_ticket(exchange, exchange.message_bytes)
+            self._queue.finish_upload(self, self._ticket)
+            self._execute_in_turn()
         elif not self._is_waiting:
             is_release = self._detect_release is not None and self._detect_release(request)
             if self._queue is None or is_release:
@@ -116,14 +119,17 @@ class _UnaryCall:
         exchange = self._call.exchange
         self._ticket = self._client.issue_ticket(exchange, message_bytes)
         if self._request is None:
-            self._queue.enter_upload(self, self._ticket)
+            self._queue.enter_upload(self, self._ticket, exchange.connection)
             exchange.on_close = self._abandon_upload
             exchange.grant_credit()
-            return
+        else:
+            self._queue.enter(self._ticket)
+            self._execute_in_turn()
 
-        self._queue.enter(self._ticket)
-        if self._is_costly and message_bytes > MESSAGE_START_BYTES:
-            exchange.on_close = self._leave_window
+    def _execute_in_turn(self) -> None:
+        assert self._ticket is not None
+        if self._is_costly and self._call.exchange.message_bytes > MESSAGE_START_BYTES:
+            self._call.exchange.on_close = self._leave_window
             self._client.link.cpu_queue.add(self._ticket, self._execute)
         else:
             self._execute()

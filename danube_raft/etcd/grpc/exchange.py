@@ -53,6 +53,7 @@ class Connection:
         self.caller = caller
         self.id = next(_UNUSED_CONNECTION_IDS)
         """Odd, and never reused, or a new connection would inherit the debt of an old one in a fair queue."""
+        self.received_at = 0.0
         self.is_behind = False
         """Whether more of its input probably waits in the socket."""
 

@@ -63,7 +63,6 @@ class Http2(HoldingConnection):
         self._header_decoder = HeaderDecoder()
         self._held = HeldRequests(self, self._header_decoder, queue_by_path)
         """A request is either here or in `streams`."""
-        self._received_at = 0.0
         self._buffer = b""
         self.has_received_opening = False
         """Whether the preface has arrived."""
@@ -119,7 +118,7 @@ class Http2(HoldingConnection):
 
     def receive(self, data: bytes) -> None:
         """Process bytes from the client. Raises ConnectionFault, after which the connection must be closed."""
-        self._received_at = monotonic()
+        self.received_at = monotonic()
         data = self._buffer + data
         offset = 0
 
@@ -145,7 +144,7 @@ class Http2(HoldingConnection):
         held = self._held.by_stream_id
         while offset + FRAME_HEADER_BYTES <= total_bytes:
             if (held or data[offset + _FRAME_TYPE_OFFSET] == _HEADERS_FRAME_TYPE) and self._partial_headers is None:
-                offset = self._held.take_frames(data, offset, self._count_free_streams(), self._received_at)
+                offset = self._held.take_frames(data, offset, self._count_free_streams(), self.received_at)
                 if offset + FRAME_HEADER_BYTES > total_bytes:
                     break
 
@@ -285,7 +284,7 @@ class Http2(HoldingConnection):
             # REFUSED_STREAM guarantees that the request was not processed, so the client may retry it.
             raise StreamFault(ErrorCode.REFUSED_STREAM)
 
-        stream = Stream(self, stream_id, headers, self._received_at)
+        stream = Stream(self, stream_id, headers, self.received_at)
         self.streams[stream_id] = stream
         self._request_handler(stream)
         if flags & END_STREAM:

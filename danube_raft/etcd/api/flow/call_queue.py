@@ -12,7 +12,7 @@ Invariants:
   In a lasting overload, every call would otherwise be served at the last moment.
 - A user with less than an equal share of the window may always start a call, so the load can reach twice the limit.
   The calls in flight may be slow.
-- The *upload* of a long message cannot keep its room while others wait, because its client may have stopped.
+- The *upload* of a long message loses its room if its client falls silent while others wait.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class CallQueue:
         self._order: FairQueue[_Line] = FairQueue()
         """Each line once. One that has become empty stays until its turn."""
         self._load_by_user: dict[Hashable, int] = {}
-        self._uploads: OrderedDict[object, Ticket] = OrderedDict()
+        self._uploads: dict[object, tuple[Ticket, Connection]] = {}
         self._is_starting = False
         """Whether a call is leaving the queue, so that it must not wait again."""
 
@@ -256,9 +256,11 @@ class CallQueue:
             self.lines.move_to_end(line.connection)
             self._start_within_share(line, now)
 
+        silent_since = now - SWEEP_INTERVAL_S
         kept_bytes = self.window.used - MIN_WINDOW_BYTES
-        while self._uploads and self.window.used > kept_bytes:
-            self.leave_upload(next(iter(self._uploads)))
+        for call, (_, connection) in list(self._uploads.items()):
+            if connection.received_at < silent_since and self.window.used > kept_bytes:
+                self.leave_upload(call)
 
     def _reject_late_calls(self, line: _Line, now: float) -> None:
         """Reject the oldest calls of a line, up to the first that may still wait."""
@@ -319,16 +321,23 @@ class CallQueue:
         if self.lines and self._advance_handle is None:
             self._schedule()
 
-    def enter_upload(self, call: object, ticket: Ticket) -> None:
-        """Reserve room for a call whose client may now send its message. `leave_upload` must follow."""
-        self._uploads[call] = ticket
+    def enter_upload(self, call: object, ticket: Ticket, connection: Connection) -> None:
+        """Reserve room for a call whose client may now send its message. One of the next two methods must follow."""
+        self._uploads[call] = ticket, connection
         self.enter(ticket)
-        if ticket is self._timed_ticket:
-            self._timed_ticket = None
+
+    def finish_upload(self, call: object, ticket: Ticket) -> None:
+        """Like `enter`, for a call whose message is complete. It keeps the room that it has, and its timing."""
+        if call in self._uploads and self._uploads[call][0] is ticket:
+            del self._uploads[call]
+        else:
+            self.leave_upload(call)
+            self.enter(ticket)
 
     def leave_upload(self, call: object) -> None:
-        """Free that room, unless a sweep has done so."""
-        if (ticket := self._uploads.pop(call, None)) is not None:
+        """Free the room of an upload, unless a sweep has done so."""
+        if call in self._uploads:
+            ticket, _ = self._uploads.pop(call)
             self.leave(ticket, has_completed=False)
 
     def _adapt(self, now: float) -> None:
