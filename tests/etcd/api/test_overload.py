@@ -331,8 +331,8 @@ def test_cost_of_service_does_not_grow_with_waiters(monkeypatch):
 def test_overload_with_short_deadlines_rejects_no_patient_burst(port, is_same_connection):
     connection = Connection()
     port.offer(random.Random(1), 4, 0.01, 12, partial(Call, port, [PUT], 1, connection=connection))
-    calls = [Call(port, [PUT], 30, 4, connection if is_same_connection else Connection()) for _ in range(60)]
-    port.run_until(20)
+    calls = [Call(port, [PUT], 30, 4, connection if is_same_connection else Connection()) for _ in range(200)]
+    port.run_until(30)
     assert set(count_outcomes(calls)) == {"ok"}
 
 
