@@ -38,7 +38,8 @@ class MemoryAccount:
         """For the requests that wait."""
         self.response_bytes = min(bytes_for_responses, MAX_TRANSIT_BYTES) * 5 // 8
         """For the responses and watch events that their clients have yet to read."""
-        self.overdraft_bytes = max(0, self.request_bytes * 5 // 3 - self.response_bytes)
+        ceiling_bytes = min(bytes_for_requests, MAX_TRANSIT_BYTES) * 5 // 8
+        self.overdraft_bytes = max(0, ceiling_bytes - self.response_bytes)
         """Responses that cannot wait may exceed their share by this much, while their clients keep reading."""
 
     def try_hold(self, user: Hashable, size_bytes: int) -> bool:

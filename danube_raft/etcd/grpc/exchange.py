@@ -54,6 +54,7 @@ class Connection:
         self.id = next(_UNUSED_CONNECTION_IDS)
         """Odd, and never reused, or a new connection would inherit the debt of an old one in a fair queue."""
         self.received_at = 0.0
+        """The monotonic time of its last input. Only HTTP/2 sets it."""
         self.is_behind = False
         """Whether more of its input probably waits in the socket."""
 

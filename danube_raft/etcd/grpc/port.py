@@ -36,7 +36,7 @@ LIMIT_CHECK_INTERVAL_S = 1.0
 SLOW_BUFFER_CHECKS = 3
 """A connection is slow if it needs more than this many intervals to transfer as much as it buffers."""
 STALLED_BUFFER_CHECKS = 30
-"""The same, for a connection that has almost stopped."""
+"""A connection that needs more than this many intervals has almost stopped."""
 FLUSH_THRESHOLD_BYTES = 128 << 10
 """Larger output is flushed before the event-loop iteration ends, so that the transport can apply backpressure."""
 INPUT_BUDGET_S = 0.003
@@ -45,6 +45,7 @@ iteration. One read can hold thousands of requests, and other clients would wait
 INPUT_CHUNK_BYTES = 16 << 10
 """Input that is processed between two checks of that time."""
 LARGE_READ_BYTES = 64 << 10
+"""After a read of this size, more input probably waits in the socket."""
 MAX_FLUSH_DELAY_S = 0.1
 """Maximum delay of a ping ack that waits to be sent with a response. Client keepalive timeouts are in seconds."""
 GO_BANDWIDTH_PING_ACK = pack_frame(FrameType.PING, ACK, 0, bytes((2, 4, 16, 16, 9, 14, 7, 7)))

@@ -5,7 +5,8 @@ rejecting thus cost a small part of serving, so the port keeps reading its socke
 behind the excess calls arrive in time. Reads and writes have a queue each, because they have different bottlenecks.
 
 Invariants:
-- The calls of a connection start in order. A rejected call has had no effect, because it has never started.
+- The calls of a connection get their turns in order, but a short message can overtake a long one that is arriving.
+- A rejected call has had no effect, because it has never started.
 - A call is rejected only if it is *late*, or if the account has no memory for it. It is late when less time is left
   than the calls in flight take.
 - Once a call of a connection was late, its other calls are late after a quarter of their timeout, for a while.

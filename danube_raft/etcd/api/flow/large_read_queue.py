@@ -7,7 +7,7 @@ of lists does not delay the get of a large value. In each queue:
 - A page is read only while there is room. A response is charged until it has been sent.
 - A connection whose unsent responses exceed its part is passed over, so that it delays only its own reads.
 - One response is charged at most `MAX_CHARGE_FRACTION`. So the readers cannot deadlock, and one slow client blocks
-  nobody. Only the oldest reader grows beyond that, and beyond the share it needs memory that is measured to be free.
+  no other. Only the oldest reader grows beyond that. Beyond the share, it needs memory that is measured to be free.
 """
 
 from __future__ import annotations

@@ -71,7 +71,7 @@ MEMBER_CREDENTIAL = UserCredential("", "", EffectivePermissions())
 NO_CREDENTIALS_PLACEHOLDER_KEY = "~none"
 """Placeholder key for an etcd client that must present credentials but has not. It belongs to no user."""
 UNKNOWN_USER: Final = "\0unknown"
-"""All keys that belong to nobody count as this user. Compare it by identity."""
+"""All keys without an owner count as this user. Compare it by identity."""
 MAX_CACHED_CALLERS: Final = 1_000
 _UNAUTHENTICATED_MESSAGES = {
     None: (
