@@ -55,11 +55,11 @@ def new() -> None:
     cluster.key contains the cluster key, which every node needs. admin.key contains an access key with all permissions.
     Both files are written to the current directory.
     """
-    from danube_raft.wire.credentials import ClusterKey
+    from danube_raft.wire.credentials import make_access_key, make_cluster_key
 
     secret = secrets.token_bytes(32)
-    cluster_key = ClusterKey(secrets.token_bytes(32), _public_key(secret))
-    create_key_files({CLUSTER_KEY_FILE: [cluster_key], ADMIN_KEY_FILE: [_make_access_key(cluster_key, secret)]})
+    cluster_key = make_cluster_key(secrets.token_bytes(32), secret)
+    create_key_files({CLUSTER_KEY_FILE: [cluster_key], ADMIN_KEY_FILE: [make_access_key(cluster_key, secret)]})
     print_line(
         f"{CLUSTER_KEY_FILE} contains the cluster key: copy it to every host, and start each node with "
         f"--cluster-key-file {CLUSTER_KEY_FILE}"
@@ -107,8 +107,10 @@ def _read_cluster_keys(file: Path) -> tuple[ClusterKey, ...]:
 
 
 def _describe_cluster_key(file: Path) -> dict[str, Any]:
+    from danube_raft.wire.credentials import make_access_key
+
     keys = _read_cluster_keys(file)
-    port_keys = [_encode_z85(_make_access_key(key, b"").port) for key in keys]
+    port_keys = [_encode_z85(make_access_key(key, b"").port) for key in keys]
     admin_keys = [_encode_z85(key.admin) for key in keys]
     return {"file": str(file), "for": "the nodes of a cluster", "client_port": port_keys, "admin": admin_keys}
 
@@ -202,10 +204,11 @@ def retire(settings: Settings, file: ClusterKeyFileArgument) -> None:
 
 def _require_switched_nodes(settings: Settings, file: Path, keys: Sequence[ClusterKey]) -> None:
     from danube_raft.client.core.endpoints import Endpoints
+    from danube_raft.wire.credentials import make_access_key
 
     from .key_refresh import find_port_key
 
-    new_key, old_key = (_encode_z85(_make_access_key(key, b"").port) for key in keys)
+    new_key, old_key = (_encode_z85(make_access_key(key, b"").port) for key in keys)
     addresses = Endpoints.parse(settings.endpoints).addresses
     port_keys = {address: find_port_key(settings, address, (new_key, old_key)) for address in addresses}
 
@@ -270,13 +273,13 @@ def refresh(
     The file gets one line for each cluster key that the nodes accept. Running clients reload the file when needed.
     If the members may have different cluster keys, the command names them, changes nothing, and exits with code 2.
     """
-    from danube_raft.wire.credentials import UserKey, read_file
+    from danube_raft.wire.credentials import UserKey, make_access_key, read_file
 
     from .key_refresh import fetch_current_keys
 
     keys = read_file(file, UserKey)
     cluster_keys = _read_cluster_keys(cluster_key_file) if cluster_key_file else ()
-    expected_keys = [_make_access_key(cluster_key, keys[0].secret) for cluster_key in cluster_keys]
+    expected_keys = [make_access_key(cluster_key, keys[0].secret) for cluster_key in cluster_keys]
 
     current_keys = fetch_current_keys(settings, file, keys, expected_keys)
     if current_keys != keys:
@@ -294,9 +297,11 @@ def refresh(
 @app.command()
 def admin(file: ClusterKeyFileArgument) -> None:
     """Generate a new admin.key to replace a lost one."""
+    from danube_raft.wire.credentials import make_access_key, make_cluster_key
+
     secret = secrets.token_bytes(32)
-    keys = [cluster_key._replace(admin=_public_key(secret)) for cluster_key in _read_cluster_keys(file)]
-    create_key_files({ADMIN_KEY_FILE: [_make_access_key(cluster_key, secret) for cluster_key in keys]})
+    keys = [make_cluster_key(cluster_key.secret, secret) for cluster_key in _read_cluster_keys(file)]
+    create_key_files({ADMIN_KEY_FILE: [make_access_key(cluster_key, secret) for cluster_key in keys]})
     try:
         rewrite_key_file(file, keys)
     finally:
@@ -316,21 +321,6 @@ def _encode_z85(key: bytes) -> str:
     from zmq.utils import z85
 
     return z85.encode(key).decode()
-
-
-def _public_key(secret: bytes) -> bytes:
-    from zmq.utils import z85
-
-    from danube_raft.wire.credentials import public_key
-
-    return z85.decode(public_key(secret))
-
-
-def _make_access_key(cluster_key: ClusterKey, secret: bytes) -> UserKey:
-    """Build the access key with this secret for the client ports of a cluster."""
-    from danube_raft.wire.credentials import CLIENT_PORT_LABEL, UserKey, derive_secret
-
-    return UserKey(_public_key(derive_secret(cluster_key.secret, CLIENT_PORT_LABEL)), secret)
 
 
 def create_key_files(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> None:

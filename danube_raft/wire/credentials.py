@@ -74,6 +74,16 @@ def public_key(secret: bytes) -> str:
     return zmq.curve_public(z85.encode(secret)).decode()
 
 
+def make_cluster_key(secret: bytes, admin_secret: bytes) -> ClusterKey:
+    """Build the cluster key with this secret, whose admin has the access key with `admin_secret`."""
+    return ClusterKey(secret, z85.decode(public_key(admin_secret)))
+
+
+def make_access_key(cluster_key: ClusterKey, secret: bytes) -> UserKey:
+    """Build the access key with this secret for the client ports of a cluster."""
+    return UserKey(z85.decode(public_key(derive_secret(cluster_key.secret, CLIENT_PORT_LABEL))), secret)
+
+
 def encode_key_line(key: ClusterKey | UserKey) -> str:
     """Encode a key as a line of a key file."""
     key_bytes = bytes((VERSION,)) + key[0] + key[1]
