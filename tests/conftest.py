@@ -57,7 +57,7 @@ COLD_START_TESTS = (
     "release_check",
 )
 """These tests check how a process starts or what it costs, so each of their processes is a new interpreter."""
-REAL_NODE_NAMES = {"danube_node", "danube_cluster", "RealNode", "RealCluster"}
+REAL_NODE_NAMES = {"danube_node", "danube_cluster", "danube_secure_cluster", "RealNode", "RealCluster"}
 
 
 def pytest_addoption(parser):

@@ -42,7 +42,8 @@ MAY_IMPORT = {
     "launch/embed": {"errors", "eintr", "greenlets", "config", "wire", "client", "node", "launch", "launch/embed"},
     "__init__": {"launch/embed", "client", "errors", "config", "wire", "version"},
     "__main__": {"cli"},
-    "pytest_plugin": {"__init__", "launch/embed"},
+    "testing": {"wire", "launch/embed", "testing"},
+    "pytest_plugin": {"__init__", "launch/embed", "testing"},
     "cli": BASE_PACKAGES
     | {"net", "raft", "kv", "storage", "backup", "node", "offline", "client", "quantity", "cli"}
     | {"etcd/api", "launch", "launch/embed"},

@@ -5,12 +5,17 @@ import random
 import socket
 import subprocess
 import sys
+import threading
+from contextlib import closing
 
+import psutil
 import pytest
 
-from danube_raft import MetadataStore
+from danube_raft import MetadataStore, errors, pytest_plugin
 from danube_raft.pytest_plugin import HOST, PORT_COUNT, reserve_ports
+from danube_raft.testing.processes import list_process_tree
 from tests.support.nodes.ports import WORKER_PORTS
+from tests.support.nodes.real_node import is_running, until
 
 USER_TEST_FILE = """
 import gc
@@ -43,6 +48,15 @@ def test_node_fixture_starts_quickly():
     assert min(durations_s) < 0.25
 """
 """The time limit allows for a busy machine. An idle machine takes 40 ms."""
+REGISTERING_PROGRAM = """
+import sys
+
+from danube_raft import MetadataStore
+
+with MetadataStore(sys.argv[1], key_file="", timeout_ms=30_000) as store:
+    store.put("/service", "up", lease=store.lease(2_000).open())
+    sys.stdin.read()
+"""
 
 
 @pytest.mark.slow
@@ -103,3 +117,95 @@ def test_danube_cluster_survives_leader_kill(danube_cluster):
         with MetadataStore(leader.config.client_address, key_file="") as node_store:
             record = node_store.get("/a", consistency="linearizable")
             assert record.value == 2
+
+
+def is_served(node, **settings):
+    """Whether a new client gets a linearizable read from this node."""
+    try:
+        with MetadataStore(node.config.client_address, key_file="", **settings) as store:
+            return store.revision(consistency="linearizable") > 0
+    except (errors.NoLeader, errors.NoConnection, errors.Timeout):
+        return False
+
+
+@pytest.mark.process
+def test_danube_cluster_replaces_frozen_or_partitioned_leader(danube_cluster):
+    cluster = danube_cluster
+    for inject, repair in ((cluster.freeze, cluster.thaw), (cluster.partition, cluster.heal)):
+        leader = cluster.leader()
+        inject(leader)
+        assert cluster.leader() is not leader
+        assert not is_served(leader, timeout_ms=300)
+        if inject == cluster.partition:
+            with MetadataStore(leader.config.client_address, key_file="", timeout_ms=30_000) as store:
+                assert store.status()["node_id"], "clients still reach the node"
+        repair()
+        assert is_served(leader, timeout_ms=30_000)
+
+
+@pytest.mark.process
+def test_partition_cuts_off_old_and_new_connections_of_one_process(danube_cluster):
+    command = [sys.executable, "-c", REGISTERING_PROGRAM, danube_cluster.endpoints]
+    with (
+        danube_cluster.store(timeout_ms=30_000) as store,
+        store.watch("/service") as events,
+        subprocess.Popen(command, stdin=subprocess.PIPE) as service,
+    ):
+        assert next(events).kind == "put"
+        danube_cluster.partition(service.pid)
+        assert next(events).kind == "delete"
+        danube_cluster.heal()
+
+        danube_cluster.partition(os.getpid())
+        leader = danube_cluster.leader()
+        assert not is_served(leader, timeout_ms=300)
+        danube_cluster.heal()
+        assert is_served(leader, timeout_ms=30_000)
+
+
+@pytest.mark.process
+def test_cluster_fixture_rejects_bad_targets_and_leaves_nothing_behind(tmp_path):
+    threads = set(threading.enumerate())
+    fixture = pytest_plugin.danube_cluster.__wrapped__(tmp_path)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as service, closing(fixture):
+        cluster = next(fixture)
+        processes = [process for node in cluster.nodes for process in list_process_tree(node.pid)]
+        killed, frozen, partitioned = cluster.nodes
+        cluster.freeze(killed, frozen, service.pid)
+        stopped = [*list_process_tree(frozen.pid), psutil.Process(service.pid)]
+        until(lambda: {process.status() for process in stopped} == {psutil.STATUS_STOPPED}, "the processes to stop")
+        cluster.partition(partitioned)
+        cluster.kill(killed)
+
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(killed.config.client_address.split(":"))
+        with pytest.raises(ValueError, match="node 1 is not running"):
+            cluster.freeze(killed)
+        with pytest.raises(ValueError, match="runs the test"):
+            cluster.freeze(os.getpid())
+        with pytest.raises(ValueError, match="danube_secure_cluster"):
+            cluster.add_user("app")
+
+    assert service.returncode == 0
+    with pytest.raises(ValueError, match="is not running"):
+        cluster.partition(service.pid)
+    until(lambda: not any(map(is_running, processes)), "the nodes to exit")
+    assert not [thread for thread in set(threading.enumerate()) - threads if thread.name.startswith("proxy")]
+
+
+@pytest.mark.process
+def test_secure_cluster_enforces_permissions_through_failover(danube_secure_cluster):
+    cluster = danube_secure_cluster
+    with cluster.store(key_file="") as stranger, pytest.raises(errors.Unauthenticated):
+        stranger.get("/app/a")
+    with cluster.store(key_file=cluster.add_user("app", write="/app"), timeout_ms=30_000) as store:
+        store.put("/app/a", 1)
+        leader = cluster.leader()
+        cluster.kill(leader)
+        store.put("/app/a", 2)
+        cluster.start(leader)
+        with pytest.raises(errors.PermissionDenied):
+            store.put("/other", 1)
+    with MetadataStore(leader.config.client_address, key_file=cluster.key_file, timeout_ms=30_000) as admin:
+        assert admin.whoami()["admin"]
+        assert admin.get("/app/a", consistency="linearizable").value == 2

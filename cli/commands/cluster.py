@@ -7,7 +7,7 @@ import shlex
 import shutil
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -65,7 +65,7 @@ def start(
     from danube_raft.launch.embed.local_cluster import ClusterPlan, has_data, load_or_create_plan, running
     from danube_raft.node.system.signals import StopRequest
 
-    settings = _parse_cluster_wide_settings(assignments, cluster_key_file)
+    settings: dict[str, Any] = _parse_cluster_wide_settings(assignments, cluster_key_file)
     cluster_key_file = settings.pop("cluster_key_file", cluster_key_file)
     stop_request = StopRequest()
     directory = parse_path("--data-dir", data_dir)

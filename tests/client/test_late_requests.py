@@ -7,9 +7,9 @@ import pytest
 
 from danube_raft.client.core import call, link, silence
 from danube_raft.errors import DanubeRaftError, Timeout, Uncertain
+from danube_raft.testing.proxy import FROM_TARGET, TO_TARGET, Proxy
 from danube_raft.wire import client as wire
 from tests.support.client.fake_node import DROP, HOLD, TIMEOUT_S
-from tests.support.faults.proxy import FROM_TARGET, TO_TARGET, Proxy
 from tests.support.nodes.real_node import until
 
 LARGE_VALUE = "v" * 200_000

@@ -15,12 +15,12 @@ import pytest
 import zmq
 
 from danube_raft import errors
+from danube_raft.testing.proxy import Proxy
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
 from examples import req_client
 from examples.req_client import Client
 from tests.support.client.fake_node import DISCONNECT, DROP, HOLD, TIMEOUT_S, reject_with
-from tests.support.faults.proxy import Proxy
 from tests.support.host.fake_resolver import has_ipv6
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import run_command, until

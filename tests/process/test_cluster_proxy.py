@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from tests.support.faults.proxy import FROM_TARGET, TO_TARGET, Proxy
+from danube_raft.testing.proxy import FROM_TARGET, TO_TARGET, Proxy
 from tests.support.nodes.real_node import until
 
 SILENCE_S = 0.3

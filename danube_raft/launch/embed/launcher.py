@@ -44,6 +44,11 @@ class SupervisorProcess:
         send_request(self._process, json.dumps(config.to_arguments()))
 
     @property
+    def pid(self) -> int | None:
+        """The process ID, or None once the supervisor has exited."""
+        return self._process.pid if self._process.poll() is None else None
+
+    @property
     def exit_code(self) -> int:
         """The exit code, or the negated number of the fatal signal."""
         assert self._process.returncode is not None, "the supervisor has exited"

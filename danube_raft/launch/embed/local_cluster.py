@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
@@ -124,6 +124,11 @@ class LocalNode:
         """The supervisor's output, which is readable when there is a startup status line or the node has exited."""
         return self._started_supervisor.stdout
 
+    @property
+    def pid(self) -> int | None:
+        """The ID of the supervisor, from which all other processes of the node descend. None if it has exited."""
+        return self._started_supervisor.pid
+
     def start(self) -> None:
         """Start the node without waiting. `read_status` reports the progress."""
         self.config_path.write_text(yaml.safe_dump(self.settings, sort_keys=False))
@@ -167,15 +172,18 @@ def running(
     plan: ClusterPlan,
     cluster_key_file: str | None = None,
     etcd: bool = False,
+    node_settings: Callable[[int], Mapping[str, Any]] = lambda _number: {},
     **settings: Any,
 ) -> Iterator[list[LocalNode]]:
     """Start all nodes without waiting for readiness, and stop them when the block exits. Raises ConfigInvalid.
 
     With `etcd`, the nodes also serve etcd clients. `settings` apply to all nodes (see `danube_raft.config.Config`).
+    `node_settings` returns those that override them for the node with a given number.
     """
     directory = directory.absolute()
     nodes = [
-        LocalNode(directory, number, plan, cluster_key_file, settings, etcd) for number in range(1, plan.nodes + 1)
+        LocalNode(directory, number, plan, cluster_key_file, {**settings, **node_settings(number)}, etcd)
+        for number in range(1, plan.nodes + 1)
     ]
     try:
         for node in nodes:

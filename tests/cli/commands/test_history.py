@@ -10,11 +10,11 @@ import pytest
 from danube_raft import Key, MetadataStore, when
 from danube_raft.client.record import AuditRecord
 from danube_raft.errors import Compacted, NoConnection, NoLeader, Timeout
+from danube_raft.testing.proxy import Proxy
 from danube_raft.wire import features
 from danube_raft_cli.audit_records import format_audit_cells, read_audit_records
 from danube_raft_cli.commands import history_stream
 from danube_raft_cli.timestamps import format_time
-from tests.support.faults.proxy import Proxy
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import WAIT_S, until
 from tests.support.suite.seeds import series

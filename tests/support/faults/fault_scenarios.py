@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from tests.support.faults.proxy import TO_TARGET
+from danube_raft.testing.proxy import TO_TARGET
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import PROCESSES

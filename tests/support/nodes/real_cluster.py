@@ -12,15 +12,15 @@ processes and verifies that they are gone. If the test process itself is killed,
 import contextlib
 import itertools
 import random
-import re
 import select
 import signal
 import sys
-from pathlib import Path
+from functools import partial
 
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
-from tests.support.faults.proxy import Proxy
+from danube_raft.testing.processes import find_sockets, holds_any
+from danube_raft.testing.proxy import Proxy
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import START_S, WAIT_S, RealNode, is_running, send_signal, until
 from tests.support.nodes.server_process import kill_at_exit
@@ -76,16 +76,6 @@ class ClusterNode(RealNode):
     def resume(self):
         self.signal(signal.SIGCONT)
 
-    def list_open_files(self):
-        """The targets of all descriptors of its processes, such as `socket:[INODE]`."""
-        targets = set()
-        for process in self.processes():
-            with contextlib.suppress(OSError):  # The process has exited.
-                for descriptor in Path(f"/proc/{process.pid}/fd").iterdir():
-                    with contextlib.suppress(OSError):
-                        targets.add(descriptor.readlink().name)
-        return targets
-
 
 def has_voters(endpoints, expected):
     """Whether the members are exactly these nodes, by address and ID, and all are healthy voters."""
@@ -105,9 +95,10 @@ class RealCluster:
         ports = iter(free_ports(4 * nodes))
         for node in self.nodes:
             node.endpoint, node.raft_endpoint = (f"127.0.0.1:{next(ports)}" for _ in range(2))
-        self.proxies = {
-            node.name: Proxy(node.raft_endpoint, self._owner, next(ports)) for node in self.nodes if proxied
-        }
+        self.proxies = {}
+        for node in self.nodes if proxied else ():
+            port = next(ports)
+            self.proxies[node.name] = Proxy(node.raft_endpoint, partial(self._owner, port), port)
         for node in self.nodes if etcd else ():
             node.environment["DANUBE_RAFT_ETCD_LISTEN"] = f"127.0.0.1:{next(ports)}"
         self.update_seeds()
@@ -243,11 +234,10 @@ class RealCluster:
         for proxy in self.proxies.values():
             proxy.heal()
 
-    def _owner(self, port):
-        """The node that connects from this port. psutil would parse the host's whole socket table for each process."""
-        row = rf"^ *\d+: \w+:{port:04X}(?: +\S+){{7}} +(\d+)"
-        sockets = {f"socket:[{inode}]" for inode in re.findall(row, Path("/proc/net/tcp").read_text(), re.MULTILINE)}
-        return next((node.name for node in self.nodes if sockets & node.list_open_files()), UNKNOWN_SOURCE)
+    def _owner(self, target_port, source_port):
+        """The node that has this connection."""
+        sockets = find_sockets(source_port, target_port)
+        return next((node.name for node in self.nodes if holds_any(node.processes(), sockets)), UNKNOWN_SOURCE)
 
     # ---------------------------------------------------------------- lifecycle
 

@@ -1,0 +1,100 @@
+"""The network of a test cluster, which can be partitioned without root.
+
+Each node advertises a proxy in place of its Raft port, and another in place of its client port. A proxy of its own
+would not cut an application off, because a client discovers the advertised addresses of all members.
+
+A proxy tells its connections apart by the process that opened them. That search is slow, so it covers only the nodes
+and processes that are isolated, and costs nothing in a test without partitions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from danube_raft.launch.embed.local_cluster import LocalNode
+from danube_raft.testing.processes import find_process, find_sockets, holds_any, list_process_tree
+from danube_raft.testing.proxy import Proxy
+
+CONNECTED = "connected"
+ISOLATED = "isolated"
+"""The two sources of each proxy."""
+
+
+class Network:
+    """The proxies of all nodes that advertise other addresses than they listen on."""
+
+    def __init__(self, nodes: Sequence[LocalNode]) -> None:
+        self._isolated_nodes: list[LocalNode] = []
+        self._isolated_pids: list[int] = []
+        self._raft_proxies = {
+            node: _start_proxy(node.config.raft_advertise, node.config.raft_listen, self._list_isolated_node_pids)
+            for node in nodes
+            if node.config.raft_advertise
+        }
+        self._client_proxies = {
+            node: _start_proxy(node.config.client_advertise, node.config.client_listen, self._isolated_pids.copy)
+            for node in nodes
+            if node.config.client_advertise
+        }
+
+    def is_isolated(self, node: LocalNode) -> bool:
+        """Whether the node is cut off from its peers."""
+        return node in self._isolated_nodes
+
+    def isolate_node(self, node: LocalNode) -> None:
+        """Hold back all traffic between the node and its peers, also after a restart."""
+        self._isolated_nodes.append(node)
+        for proxy in self._raft_proxies.values():
+            _hold_back_isolated_source(proxy)
+        self._raft_proxies[node].black_hole()
+
+    def isolate_process(self, pid: int) -> None:
+        """Hold back all traffic between the client ports and a process or its descendants. Raises ValueError."""
+        self._isolated_pids.append(find_process(pid).pid)
+        for proxy in self._client_proxies.values():
+            _hold_back_isolated_source(proxy)
+
+    def heal(self) -> None:
+        """Deliver all traffic again."""
+        self._isolated_nodes.clear()
+        self._isolated_pids.clear()
+        for proxy in self._list_proxies():
+            proxy.heal()
+            proxy.resolve_sources_again()
+
+    def close_client_port(self, node: LocalNode) -> None:
+        """Refuse clients. If the proxy accepted and dropped them, they would take the dead node for a live one."""
+        if proxy := self._client_proxies.get(node):
+            proxy.stop_listening()
+
+    def open_client_port(self, node: LocalNode) -> None:
+        """Accept clients again."""
+        if proxy := self._client_proxies.get(node):
+            proxy.listen()
+
+    def close(self) -> None:
+        """Stop all proxies."""
+        for proxy in self._list_proxies():
+            proxy.close()
+
+    def _list_proxies(self) -> list[Proxy]:
+        return [*self._raft_proxies.values(), *self._client_proxies.values()]
+
+    def _list_isolated_node_pids(self) -> list[int]:
+        return [pid for node in self._isolated_nodes if (pid := node.pid)]
+
+
+def _start_proxy(address: str, target: str, list_isolated_pids: Callable[[], list[int]]) -> Proxy:
+    port = int(address.rpartition(":")[2])
+    return Proxy(target, partial(_resolve_source, list_isolated_pids, port), port)
+
+
+def _resolve_source(list_isolated_pids: Callable[[], list[int]], target_port: int, source_port: int) -> str:
+    processes = [process for pid in list_isolated_pids() for process in list_process_tree(pid)]
+    return ISOLATED if processes and holds_any(processes, find_sockets(source_port, target_port)) else CONNECTED
+
+
+def _hold_back_isolated_source(proxy: Proxy) -> None:
+    proxy.black_hole(ISOLATED)
+    proxy.resolve_sources_again()
