@@ -424,7 +424,7 @@ class Machine(ReplicatedState):
             # After this error, the clients of every release queue again with a new lease.
             raise LeaseNotFound(details=LOCK_KEY_COLLISION)
 
-        if old_record is None or attached_lease != lease or old_record[VALUE] != value:
+        if old_record is None or attached_lease != lease or self._should_replace_lock_value(old_record, op):
             self._check_space()
             if old_record is None:
                 if client_seen_revision and self.history.may_have_deleted_key_since(key, client_seen_revision):
@@ -434,6 +434,11 @@ class Machine(ReplicatedState):
             self.leases.move_key_between_leases(key, attached_lease, lease)
             self._write_record(key, old_record, value, lease)
         return lease_ops.LockResult(fencing_token=self.history.records[key][CREATE_REVISION])
+
+    def _should_replace_lock_value(self, record: Record, op: lease_ops.LockOp) -> bool:
+        """Lock requests have no serial, so a delayed duplicate must not undo a value that the holder has written."""
+        is_overtaken = self.feature_level >= features.LOCK_VALUE_PROTECTION and 0 < op.seen < record[MOD_REVISION]
+        return record[VALUE] != op.value and not is_overtaken
 
     @key_ops.CompactOp.handler(_handlers)
     def _compact(self, op: key_ops.CompactOp) -> key_ops.CompactResult:

@@ -87,5 +87,7 @@ PUTS_KEEP_TTL: Final = 10
 """A put may name the private lease of its own key, and then keeps the key's TTL (`kv/lease_access.py`)."""
 LEASE_PROTECTION: Final = 10
 """A put or swap whose lease or TTL is OMITTED is rejected if its key has a lease, and commands omit that argument."""
+LOCK_VALUE_PROTECTION: Final = 10
+"""A lock request does not replace a value that is newer than the revision that its client has seen."""
 ATOMIC_PREFIX_DELETES: Final = 10
 """No node splits a `delete_prefix` unasked, and all accept `in_steps` (`node/kv_server/cleanup/deletes.py`)."""

@@ -170,6 +170,17 @@ def test_late_lock_request_does_not_restore_deleted_waiter(store):
     assert store.execute("lock", "/a", 1, 0, b"", token + 1) == (token + 3,), "it has seen the delete"
 
 
+def test_late_lock_request_does_not_undo_holders_new_value(store):
+    start_revision = store.machine.revision
+    (token,) = store.execute("lock", "/a", 1, 0, b"starting", start_revision)
+    store.execute("put", "/a/1", b"ready", False, 1)
+    for seen_revision in (start_revision, token):
+        assert store.execute("lock", "/a", 1, 0, b"starting", seen_revision) == (token,)
+    assert store.value("/a/1") == b"ready"
+    store.execute("lock", "/a", 1, 0, b"next", token + 1)
+    assert store.value("/a/1") == b"next", "it has seen the put"
+
+
 def test_lock_request_from_before_compaction_times_out(store):
     """The history no longer shows whether the queue entry was deleted since the request was sent."""
     start_revision = store.machine.revision
