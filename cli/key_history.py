@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from danube_raft.errors import Compacted, Timeout
+from danube_raft.wire.client import Consistency
 
 if TYPE_CHECKING:
     from danube_raft.client.record import Event
@@ -33,7 +34,7 @@ def retained_changes(
     to_revision: int = 0,
     keys_only: bool = False,
     include_puts: bool = True,
-    consistency: str = "linearizable",
+    consistency: Consistency = "linearizable",
     on_compacted: Callable[[int], None] = lambda _: None,
 ) -> Iterator[Event]:
     """Yield the retained changes of `key` from `from_revision` on, oldest first, including deletes.

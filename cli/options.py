@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 
 from danube_raft.errors import InvalidArgument
+from danube_raft.wire import client as wire
 
 from .exit_codes import USAGE
 from .output import Format, warn
@@ -291,7 +292,7 @@ class Settings:
         """Return the format that the user selected, or else the command's `default`."""
         return self.output or default
 
-    def store(self, *, raw: bool = False, consistency: str = Consistency.LINEARIZABLE.value) -> MetadataStore:
+    def store(self, *, raw: bool = False, consistency: wire.Consistency = wire.LINEARIZABLE) -> MetadataStore:
         """Open a client that returns values as bytes, because commands print what is stored.
 
         With `raw`, values are also compared as bytes.

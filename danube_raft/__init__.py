@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from danube_raft.errors import DanubeRaftError, Fatal, Rejected, Uncertain
     from danube_raft.launch.embed.node import Node
     from danube_raft.version import __version__
+    from danube_raft.wire.client import Consistency
 
     # mypy accepts an alias of a NamedTuple in a `case` pattern only if the alias is an import.
     # isort: split
@@ -55,9 +56,9 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AsyncConnection", "AsyncElection", "AsyncLeadershipHandle", "AsyncLease", "AsyncLock", "AsyncMetadataStore",
-    "AsyncMirror", "AsyncWatch", "AuditRecord", "Condition", "Connection", "Counter", "DanubeRaftError", "Election",
-    "Event", "Fatal", "Key", "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing", "Lock",
-    "LockInfo", "MetaOptions", "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "PutResult",
+    "AsyncMirror", "AsyncWatch", "AuditRecord", "Condition", "Connection", "Consistency", "Counter", "DanubeRaftError",
+    "Election", "Event", "Fatal", "Key", "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing",
+    "Lock", "LockInfo", "MetaOptions", "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "PutResult",
     "QueuePosition", "Record", "Rejected", "Revision", "RevisionsBefore", "State", "Step", "SwapResult", "Swapped",
     "Txn", "Uncertain", "Versioned", "VersionedValue", "Watch", "Written", "__version__", "errors", "when",
 ]  # fmt: skip
@@ -68,7 +69,7 @@ _MODULES = (
 )  # fmt: skip
 """The modules to search for a public name, cheapest import first. The tables below list the exceptions."""
 _ASYNC_MODULES = ("client.aio.watch", "client.aio.store")
-_MODULES_BY_NAME = {"Node": ("launch.embed.node",), "__version__": ("version",)}
+_MODULES_BY_NAME = {"Consistency": ("wire.client",), "Node": ("launch.embed.node",), "__version__": ("version",)}
 
 
 def __getattr__(name: str) -> Any:

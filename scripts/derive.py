@@ -15,6 +15,7 @@ from pathlib import Path
 CLIENT = Path(__file__).parent.parent / "danube_raft" / "client"
 GENERATED_MODULES = {
     "requests": "Request dispatch for the synchronous client: discovery, pagination, and opening watches.",
+    "admin": "The synchronous client's methods for operators: nodes, snapshots, members, users and the quota.",
     "store": "The synchronous client, `MetadataStore`.",
     "election": "Leader elections for the synchronous client. An election is a lock whose value identifies the leader.",
 }
@@ -29,6 +30,8 @@ RULES = (
     (r"\basync (?=def |for |with )", ""),
     (r"\bawait ", ""),
     (r"(?<=-> )AsyncGenerator\[(.*)\]", r"Generator[\1, None]"),
+    (r".* import create_lock\n", ""),
+    (r"\bcreate_lock\b", "Lock"),
     (r"\bAsync(?=[A-Z])", ""),
     (r"\bclient\.aio\b", "client.sync"),
     (r"\ba(?=close\b|closing\b)", ""),

@@ -21,6 +21,8 @@ INTENDED_BREAKS = (
     r"--bump-revision` had the (default False|type flag)",
     r"--(config|endpoints|from-etcd|raft-listen|etcd-listen|etcd-advertise|recipients-file)` had the repetition",
     r"`setting etcd_token_(renewal|ttl_ms)` had the default",
+    # A lock with its own lease still gets that TTL.
+    r"(lock|campaign)\(ttl_ms\)` had the default 30000",
     # Nodes of 0.11.0 send these messages only to older nodes, and always send these fields.
     r"`message (MeasureLatency|LatencyReport|PingReply|RequestVote\(is_takeover\))` worked in",
     r"\((supports_chunks|has_short_queue)\)` had the default False",

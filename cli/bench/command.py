@@ -144,7 +144,7 @@ def _select_endpoints(store: MetadataStore, endpoints: str, target: TargetNodes)
 
     selected_endpoints: Sequence[str] = addresses
     if target is not TargetNodes.ALL:
-        selected_endpoints = [address for address in addresses if roles[address] == target]
+        selected_endpoints = [address for address in addresses if roles[address] == target.value]
     if not selected_endpoints:
         raise DanubeRaftError(f"none of {', '.join(addresses)} is a {target}")
     return selected_endpoints, leader

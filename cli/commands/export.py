@@ -60,9 +60,9 @@ def export(
         return
 
     with explain_consistency(consistency, "export"), settings.store() as store, explain_revision_errors(revision):
-        keys = read_exported_keys(store, prefix, revision, consistency)
+        keys = read_exported_keys(store, prefix, revision, consistency.value)
         cluster_id = store.status()["cluster_id"]
-        _print_dump(keys, cluster_id, lambda: 0 if revision else store.count(prefix, consistency=consistency))
+        _print_dump(keys, cluster_id, lambda: 0 if revision else store.count(prefix, consistency=consistency.value))
 
 
 def _print_dump(keys: Iterator[ExportedKey], cluster_id: int, fetch_total_key_count: Callable[[], int]) -> None:

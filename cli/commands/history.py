@@ -98,7 +98,7 @@ def history(
     output_format = settings.format()
     compaction_revisions: list[int] = []
     with explain_consistency(consistency, "history"), settings.store() as store:
-        current_revision = store.revision(consistency=consistency)
+        current_revision = store.revision(consistency=consistency.value)
         if from_revision and from_revision > current_revision + 1:
             raise typer.BadParameter(f"--from-revision {from_revision}: the cluster is at revision {current_revision}")
 
@@ -107,7 +107,7 @@ def history(
             from .history_stream import follow_changes
 
             open_watch = partial(
-                store.watch, key, keys_only=keys_only, puts=not deletes, exact=not prefix, consistency=consistency
+                store.watch, key, keys_only=keys_only, puts=not deletes, exact=not prefix, consistency=consistency.value
             )
             # Ctrl-C is the normal way to stop.
             with suppress(KeyboardInterrupt):
@@ -123,7 +123,7 @@ def history(
             to_revision=current_revision,
             keys_only=keys_only or summary,
             include_puts=not deletes,
-            consistency=consistency,
+            consistency=consistency.value,
             on_compacted=compaction_revisions.append,
         )
         if summary:
@@ -132,7 +132,9 @@ def history(
         else:
             changes = _add_audit_records(store, deque(events, limit) if limit else events, output_format, is_stale)
             printed_count = _show_events(changes, output_format)
-        should_suggest_prefix = not printed_count and not prefix and store.get(key, consistency=consistency) is None
+        should_suggest_prefix = (
+            not printed_count and not prefix and store.get(key, consistency=consistency.value) is None
+        )
 
     if not printed_count:
         hint = "; for all keys that start with it, use --prefix" if should_suggest_prefix else ""

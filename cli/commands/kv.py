@@ -30,6 +30,7 @@ import typer
 
 from danube_raft.errors import PermissionDenied
 from danube_raft.text_encoding import decode_text
+from danube_raft.wire import client as wire
 
 from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency, suggest_stale_option
 from ..exit_codes import FAILED, NOT_FOUND
@@ -44,7 +45,6 @@ from ..json_text import (
 )
 from ..lease_id import resolve_lease_id
 from ..options import (
-    Consistency,
     ConsistencyOption,
     KeyArgument,
     KeyOrPrefix,
@@ -261,17 +261,18 @@ def get(
         raise typer.BadParameter(f"{'--count' if count else '--limit'} works only with --prefix")
 
     output_format = settings.format()
-    is_stale = consistency is Consistency.STALE
+    level: wire.Consistency | None = None if consistency is None else consistency.value
+    is_stale = level == wire.STALE
     with nullcontext() if is_stale else suggest_stale_option("result"), settings.store() as store:
         if count:
-            key_count = store.count(key, revision=revision, consistency=consistency)
+            key_count = store.count(key, revision=revision, consistency=level)
             show_result(output_format, {"count": key_count}, str(key_count))
             return
         if prefix:
-            pages = store.pages(key, page_size=limit, revision=revision, keys_only=keys_only, consistency=consistency)
+            pages = store.pages(key, page_size=limit, revision=revision, keys_only=keys_only, consistency=level)
             show_records(islice(chain.from_iterable(pages), limit), output_format)
             return
-        record = store.get(key, revision=revision, consistency=consistency)
+        record = store.get(key, revision=revision, consistency=level)
     if record is None:
         hint = "; for all keys that start with it, use --prefix" if key[-1:] in ("/", b"/") else ""
         fail(f"key {key!r} does not exist{hint}", NOT_FOUND)

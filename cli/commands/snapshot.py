@@ -105,7 +105,9 @@ def save(
         show_fields(fields, settings.format())
 
 
-def _save_with_failover(settings: Settings, file: Path, wait_ms: int, consistency: str) -> tuple[str, SnapshotMeta]:
+def _save_with_failover(
+    settings: Settings, file: Path, wait_ms: int, consistency: CopyConsistency
+) -> tuple[str, SnapshotMeta]:
     """Save a snapshot from the first endpoint that can take one. Returns the endpoint and the snapshot's metadata."""
     from danube_raft.client.core.endpoints import Endpoints
     from danube_raft.net import expand_endpoint
@@ -113,7 +115,7 @@ def _save_with_failover(settings: Settings, file: Path, wait_ms: int, consistenc
     from .snapshot_download import save
 
     endpoints = list(Endpoints.parse(settings.endpoints).addresses)
-    if consistency == CopyConsistency.STALE:
+    if consistency is CopyConsistency.STALE:
         # The name of a service leads to any of its nodes, and after quorum loss, only one may still have data.
         endpoints = list(dict.fromkeys(each for name in endpoints for each in (name, *expand_endpoint(name))))
 
@@ -124,7 +126,7 @@ def _save_with_failover(settings: Settings, file: Path, wait_ms: int, consistenc
                 replace(settings, endpoints=endpoint).store() as store,
                 ProgressBar(f"waiting for a snapshot of {endpoint}") as progress,
             ):
-                return endpoint, save(store, file, wait_ms, progress, consistency)
+                return endpoint, save(store, file, wait_ms, progress, consistency.value)
         except (NoConnection, NoLeader, NoSpace, Timeout) as error:
             # Prefer the error of a node that responded, because a connection error explains less.
             if node_error is None or not isinstance(error, NoConnection):

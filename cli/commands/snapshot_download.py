@@ -22,6 +22,7 @@ from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import Corrupt, Timeout
 from danube_raft.storage.files import DISK, convert_os_errors
 from danube_raft.storage.snapshot_file import TEMP_SUFFIX, SnapshotMeta, verify
+from danube_raft.wire.client import Consistency
 
 from ..progress import ProgressBar
 from ..stream import DESCRIPTOR_DIRECTORY, move_to_memory_if_disk_is_full
@@ -54,7 +55,7 @@ def save(
     file: Path,
     wait_ms: int,
     progress: ProgressBar | None = None,
-    consistency: str = "linearizable",
+    consistency: Consistency = "linearizable",
 ) -> SnapshotMeta:
     """Save a snapshot of the node at the only endpoint of `store`; returns its metadata.
 

@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain, compress, permutations
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, Literal, TypeVar, cast
 
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
@@ -103,7 +103,7 @@ class SurveyedNode:
         """The node's client address, or its Raft address if it has no client address of its own."""
         return str(self.member.get("client_addr") or self.member.get("raft_addr") or self.endpoint)
 
-    def fetch_report(self, store: MetadataStore, report: str) -> Any:
+    def fetch_report(self, store: MetadataStore, report: Literal["status", "diagnostics", "usage"]) -> Any:
         """Query the node's `status`, `diagnostics` or `usage`."""
         if self.relayed_node_id:
             return store.member_report(self.relayed_node_id, report, self.endpoint)

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from danube_raft.errors import LeaseNotFound, PermissionDenied
+from danube_raft.wire.client import Consistency
 
 from .dump_format import ExportedKey
 from .key_kinds import find_counters
@@ -24,7 +25,7 @@ MAX_SINGLE_LEASE_READS = 100
 
 
 def read_exported_keys(
-    store: MetadataStore, prefix: str | bytes, revision: int | None = None, consistency: str = "linearizable"
+    store: MetadataStore, prefix: str | bytes, revision: int | None = None, consistency: Consistency = "linearizable"
 ) -> Iterator[ExportedKey]:
     """Yield the keys with `prefix`, all from one revision."""
     ttls = _RemainingTtls(store, is_past=revision is not None)

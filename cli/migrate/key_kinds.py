@@ -19,6 +19,7 @@ from danube_raft.errors import DanubeRaftError, InvalidArgument, PermissionDenie
 from danube_raft.wire import features
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, LEGACY_USERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import has_prefix
+from danube_raft.wire.client import Consistency
 from danube_raft.wire.limits import MAX_KEY_BYTES
 from danube_raft.wire.lock_keys import ends_with_lease_id
 
@@ -60,7 +61,10 @@ def counter_mark_key(key: str) -> str:
 
 
 def find_counters(
-    store: MetadataStore, records: Iterable[Record], revision: int | None = None, consistency: str = "linearizable"
+    store: MetadataStore,
+    records: Iterable[Record],
+    revision: int | None = None,
+    consistency: Consistency = "linearizable",
 ) -> dict[str | bytes, bool | None]:
     """For each record with the form of a counter, whether it is one; None if this user may not read the marks."""
     keys = [record.key for record in records if may_be_counter(record.key, record.raw or b"", record.lease)]

@@ -11,7 +11,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from danube_raft.errors import InvalidArgument, PermissionDenied
 from danube_raft.kv.accounts import ROOT, Permission
@@ -195,7 +195,7 @@ class UserCopy:
         for key, end, _ in sorted((old_permissions or frozenset()) - new_permissions):
             self._store.revoke_permission(name, key, end or None)
         for key, end, access in sorted(new_permissions.difference(old_permissions or ())):
-            self._store.grant_permission(name, access, key, end or None)
+            self._store.grant_permission(name, cast("Literal['read', 'write', 'readwrite']", access), key, end or None)
 
     def _change_user(self, name: str, old_roles: frozenset[str] | None, new_roles: frozenset[str]) -> None:
         if old_roles is None:

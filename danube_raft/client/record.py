@@ -7,12 +7,12 @@ of a delete event. `raw` distinguishes a stored null from a missing value.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import partial
-from operator import index
-from typing import Any, Final, Generic, NamedTuple, SupportsIndex, TypeVar
+from operator import attrgetter, index
+from typing import Any, Final, Generic, Literal, NamedTuple, SupportsIndex, TypeVar
 
 from danube_raft.client.lost_edit import IMMUTABLE_TYPES, add_copy
 from danube_raft.client.state import HOW_TO_OPEN
@@ -29,6 +29,8 @@ WatchT = TypeVar("WatchT")
 
 PUT: Final = "put"
 DELETE: Final = "delete"
+
+_QUEUE_ORDER: Final = attrgetter("create_revision", "key")
 
 RECORD_OVERHEAD_BYTES: Final = 500
 """Memory overhead of a record in addition to its key and value, measured in a mirror of 100,000 records."""
@@ -111,8 +113,8 @@ class _UnfrozenRecord(_ValueCopies):
 class Event:
     """A change to one key, delivered by a watch or mirror."""
 
-    kind: str
-    """`"put"` or `"delete"`."""
+    kind: Literal["put", "delete"]
+    """An expiry is a delete."""
     record: Record
     """The record after the change. For a delete, it has no value."""
     previous: Record | None = None
@@ -235,7 +237,7 @@ class AuditRecord(NamedTuple):
     """The revision that this record describes."""
     time_ms: int
     """The Unix time on the leader's clock. A later revision can have an earlier time."""
-    cause: str
+    cause: Literal["request", "expiry", "revocation"]
     """`request`, or the `expiry` or `revocation` of a lease."""
     user: str | None
     """The user, and the key owner in parentheses if it differs. Empty if there is none, and None for non-admins."""
@@ -319,7 +321,17 @@ def with_waiter_codec(record: Record) -> Record:
 def sort_lock_queue(name: str, records: Sequence[Record]) -> list[Record]:
     """Select the waiters from the records under a lock's name, in queue order. The first waiter is the holder."""
     waiters = [with_waiter_codec(record) for record in records if is_waiter(name + "/", record.key, record.lease)]
-    return sorted(waiters, key=lambda record: (record.create_revision, record.key))
+    return sorted(waiters, key=_QUEUE_ORDER)
+
+
+def find_lock_holder(name: str, records: Iterable[Record]) -> Record | None:
+    """Return the first waiter among the records under a lock's name. Raises InvalidArgument if it is data."""
+    waiters = (record for record in records if is_waiter(name + "/", record.key, record.lease))
+    holder = min(waiters, key=_QUEUE_ORDER, default=None)
+    if holder is None:
+        return None
+    check_lock_waiters(name, [holder])
+    return with_waiter_codec(holder)
 
 
 def check_lock_waiters(name: str, waiters: Sequence[Record]) -> None:

@@ -28,6 +28,7 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Generic,
+    Literal,
     NamedTuple,
     Self,
     SupportsIndex,
@@ -449,7 +450,7 @@ class Keys(_Comparable):
         *,
         limit: int | None = None,
         keys_only: bool = False,
-        order: str = "key",
+        order: Literal["key", "value", "version", "create_revision", "mod_revision"] = "key",
         descending: bool = False,
         revision: int | None = None,
         min_mod_revision: int = 0,
@@ -467,7 +468,7 @@ class Keys(_Comparable):
         Args:
             limit: Maximum number of records to return.
             keys_only: Omit the values.
-            order: The sort field: `"key"`, `"value"`, `"version"`, `"create_revision"` or `"mod_revision"`.
+            order: The sort field.
             descending: Sort in descending order.
             revision: A past revision to read at.
             min_mod_revision: Omit records with a lower `mod_revision`.

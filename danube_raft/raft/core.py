@@ -25,7 +25,7 @@ from danube_raft.raft.dispatch import (
 from danube_raft.raft.output import Output, RandomSource, ReadId, Rejection
 from danube_raft.raft.piggyback import Piggyback
 from danube_raft.raft.read_index import NOT_LEADER
-from danube_raft.raft.state import CANDIDATE, FOLLOWER, LEADER, PendingSnapshot, RaftState
+from danube_raft.raft.state import CANDIDATE, FOLLOWER, LEADER, PendingSnapshot, RaftState, Role
 from danube_raft.raft.views import LeadershipView, LogView, MembershipView
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import (
@@ -364,7 +364,7 @@ class Core:
     # ---------------------------------------------------------------- state, read-only
 
     @property
-    def role(self) -> str:
+    def role(self) -> Role:
         """follower, pre-candidate, candidate or leader."""
         return self._state.role
 

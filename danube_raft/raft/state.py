@@ -14,7 +14,7 @@ The logic of each role is in follower.py, candidate.py and leader.py.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from danube_raft.config import NEVER, Config
 from danube_raft.raft.cluster_clock import ClusterClock
@@ -39,10 +39,11 @@ from danube_raft.wire.entry import (
     unpack_configuration,
 )
 
-FOLLOWER = "follower"
-PRE_CANDIDATE = "pre-candidate"
-CANDIDATE = "candidate"
-LEADER = "leader"
+Role: TypeAlias = Literal["follower", "pre-candidate", "candidate", "leader"]
+FOLLOWER: Final = "follower"
+PRE_CANDIDATE: Final = "pre-candidate"
+CANDIDATE: Final = "candidate"
+LEADER: Final = "leader"
 
 
 class PendingSnapshot(NamedTuple):
@@ -134,7 +135,7 @@ class RaftState:
         self.random = random
         self.now = now
 
-        self.role = FOLLOWER
+        self.role: Role = FOLLOWER
         self.term, self.vote = recovered.hard_state
         self.leader_id = 0
 

@@ -1,12 +1,13 @@
 """The reads of audit records (`kv/audit.py`). `declarations.py` describes how an operation is declared."""
 
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 
 from danube_raft.wire import arguments, permissions
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import READ, NonNegativeArg, Operation
 
-CAUSES: Final = ("request", "expiry", "revocation")
+Cause: TypeAlias = Literal["request", "expiry", "revocation"]
+CAUSES: Final[tuple[Cause, ...]] = ("request", "expiry", "revocation")
 """Why a revision exists. Snapshots store the position in this tuple."""
 REQUEST = CAUSES.index("request")
 EXPIRY = CAUSES.index("expiry")
@@ -18,7 +19,7 @@ class AuditRow(NamedTuple):
 
     revision: int
     time_ms: int
-    cause: str
+    cause: Cause
     user: str | None
     host: str | None
 

@@ -27,7 +27,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from functools import cache
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from danube_raft.errors import InvalidArgument, ProtocolVersion, TooManyOperations
 from danube_raft.wire import arguments, codec
@@ -87,9 +87,11 @@ UNCONFIRMED_FEATURE_LEVEL = "unconfirmed level"
 LOST_FILE = "lost file"
 """The details of the `NoSpace` with which a node rejects writes after a file of its store was removed."""
 
-SESSION = "session"
-LINEARIZABLE = "linearizable"
-STALE = "stale"
+Consistency: TypeAlias = Literal["linearizable", "session", "stale"]
+"""The consistency level of a read."""
+SESSION: Final = "session"
+LINEARIZABLE: Final = "linearizable"
+STALE: Final = "stale"
 STALE_READ_HINT = 'Without a quorum, the consistency level "stale" still works, but may miss acknowledged writes'
 """The last sentence of the error of a read that has lacked a leader."""
 

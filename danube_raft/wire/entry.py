@@ -10,7 +10,7 @@ none of them. It contains only types and their encodings, and no logic.
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from danube_raft.wire import codec
 
@@ -19,9 +19,10 @@ KIND_BATCH = 1
 KIND_CONFIGURATION = 2
 KINDS = (KIND_NOOP, KIND_BATCH, KIND_CONFIGURATION)
 
-VOTER = "voter"
-LEARNER = "learner"
-LEAVING = "leaving"
+MemberKind: TypeAlias = Literal["voter", "learner", "leaving"]
+VOTER: Final = "voter"
+LEARNER: Final = "learner"
+LEAVING: Final = "leaving"
 """A voter of the old configuration that is not in the new configuration. It is removed when joint consensus ends."""
 MEMBER_KINDS = (VOTER, LEARNER, LEAVING)
 
@@ -68,7 +69,7 @@ class Member(NamedTuple):
     """One member of the cluster, with its advertised addresses (host:port)."""
 
     node_id: int
-    kind: str
+    kind: MemberKind
     raft_addr: str
     client_addr: str
     key: str = ""

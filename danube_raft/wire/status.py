@@ -18,7 +18,7 @@ reports little or nothing, and a non-admin user receives a subset.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, NotRequired, TypedDict
+from typing import Annotated, Literal, NotRequired, TypedDict
 
 GAUGE = "gauge"
 COUNTER = "counter"
@@ -51,8 +51,8 @@ class MemberStatus(TypedDict):
     """The address on which the member communicates with its peers, as `host:port`."""
     client_addr: str
     """The address on which the member serves clients, as `host:port`. Empty with `client_listen = local`."""
-    kind: str
-    """`voter`, `learner`, or `leaving` for a voter that a membership change in progress removes."""
+    kind: Literal["voter", "learner", "leaving"]
+    """`leaving` is a voter that a membership change in progress removes."""
     is_leader: bool
     """Whether the reporting node regards this member as the leader."""
     reachable: bool | None
@@ -134,8 +134,8 @@ class _SharedStatus(TypedDict, total=False):
 class ConsensusStatus(_SharedStatus, total=False):
     """The report of consensus. It has only `role` and `pids` until the log-writer has read the log."""
 
-    role: str
-    """`follower`, `pre-candidate`, `candidate` or `leader`; `starting` until the node has read its log."""
+    role: Literal["starting", "follower", "pre-candidate", "candidate", "leader"]
+    """The node is `starting` until it has read its log."""
     leader_id: int
     """The leader's node ID; 0 if no leader is known."""
     leader_changes: Annotated[int, COUNTER, "Number of leader changes seen by this node."]

@@ -83,7 +83,8 @@ INTERNAL_MEMBERS = {"of", "to_wire", "outcome", "conditions", "steps", "else_ste
 """Members without a leading underscore that only the client itself uses."""
 INTRODUCTION = """\
 Import these names from `danube_raft`, and the exceptions from `danube_raft.errors`. `danube_raft.__version__` is
-the installed version. Other modules are internal. Some types on this page, such as `Codec` and `NodeStatus`, are not
+the installed version, and `Consistency` is `Literal["linearizable", "session", "stale"]`.
+Other modules are internal. Some types on this page, such as `Codec` and `NodeStatus`, are not
 exported and only describe arguments or results. The [Python guide](../build/python.md) has examples."""
 ALIASES_INTRODUCTION = """\
 These names from earlier releases remain valid, without warnings. Each is the same object as its class, and is
@@ -103,7 +104,14 @@ def render_blocks() -> Iterator[str]:
     public_objects = {name: getattr(danube_raft, name) for name in danube_raft.__all__}
     aliases = _find_aliases(public_objects | vars(errors) | vars(operation) | vars(entry) | vars(status))
     public_objects |= {cls.__name__: cls for cls in UNEXPORTED_TYPES}
-    listed_names = {"errors", "__version__", *vars(errors), *aliases, *itertools.chain(*SECTIONS.values())}
+    listed_names = {
+        "errors",
+        "__version__",
+        "Consistency",
+        *vars(errors),
+        *aliases,
+        *itertools.chain(*SECTIONS.values()),
+    }
     assert public_objects.keys() <= listed_names, f"add {public_objects.keys() - listed_names} to SECTIONS"
     yield from ("# Python API reference", INTRODUCTION)
     class_by_method: dict[Member, str] = {}

@@ -9,7 +9,8 @@ from tests.support.nodes.real_node import run_command
 
 PUBLIC_NAMES = [
     "AsyncConnection", "AsyncElection", "AsyncLeadershipHandle", "AsyncLease", "AsyncLock", "AsyncMetadataStore",
-    "AsyncMirror", "AsyncWatch", "AuditRecord", "Condition", "Connection", "Counter", "DanubeRaftError", "Election",
+    "AsyncMirror", "AsyncWatch", "AuditRecord", "Condition", "Connection", "Consistency", "Counter", "DanubeRaftError",
+    "Election",
     "Event", "Fatal", "Key", "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing", "Lock",
     "LockInfo", "MetaOptions", "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "PutResult",
     "QueuePosition", "Record", "Rejected", "Revision", "RevisionsBefore", "State", "Step", "SwapResult", "Swapped",
@@ -31,7 +32,7 @@ STORE_METHODS = [
     "remove_user_key", "revision", "revisions_before",
     "revoke_permission", "revoke_role", "roles", "set_password", "set_quota",
     "set_user", "snapshot_chunk", "snapshot_take", "status", "transfer_leadership", "try_lock", "txn", "txn_many",
-    "usage", "users", "watch", "whoami",
+    "update", "usage", "users", "watch", "whoami",
 ]  # fmt: skip
 
 

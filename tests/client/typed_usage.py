@@ -6,7 +6,9 @@ from typing import assert_type
 from danube_raft import (
     AsyncMetadataStore,
     Condition,
+    Consistency,
     Counter,
+    Event,
     Key,
     Leadership,
     Lock,
@@ -63,3 +65,25 @@ def keep_message_unions_out_of_loops() -> None:
     """An application's mypy also checks these modules, and a loop over `type[Message]` stalls mypy 2.5."""
     assert_type(local.KINDS, tuple[type, ...])
     assert_type(peer.KINDS, tuple[type, ...])
+
+
+def coordinate(store: MetadataStore, level: Consistency) -> None:
+    with store.lease() as lease, store.election("/leader").campaign("b1", lease=lease) as leader:
+        assert_type(leader.proclaim("ready"), PutResult)
+    assert_type(next(store.election("/leader").observe()), Record | None)
+    assert_type(store.update("/count", int, default=0), int)
+    store.get("/a", consistency=level)
+
+
+def make_typos(store: MetadataStore, event: Event) -> object:
+    """mypy reports a comment that suppresses no error."""
+    store.count(consistency="linearisable")  # type: ignore[arg-type]
+    MetadataStore("a:1", consistency="serializable")  # type: ignore[arg-type]
+    store.grant_permission("role", "rw", "/a")  # type: ignore[arg-type]
+    Prefix("/").get(order="revision")  # type: ignore[arg-type]
+    return (
+        event.kind == "deleted",  # type: ignore[comparison-overlap]
+        store.members()[0]["kind"] == "Voter",  # type: ignore[comparison-overlap]
+        store.status()["role"] == "master",  # type: ignore[comparison-overlap]
+        store.audit([1])[1].cause == "expired",  # type: ignore[comparison-overlap]
+    )

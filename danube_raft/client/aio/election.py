@@ -1,12 +1,20 @@
 """Leader elections for the asyncio client. An election is a lock whose value identifies the leader."""
 
+# ruff: noqa: SLF001 -- an election is part of the client
+
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
 from typing import Any
 
-from danube_raft.client.aio.lease import AsyncLock
+from danube_raft.client.aio.channel import sleep_ms
+from danube_raft.client.aio.lease import AsyncLease, AsyncLock
 from danube_raft.client.aio.requests import AsyncStoreBase
-from danube_raft.client.record import Record, check_lock_waiters, sort_lock_queue
+from danube_raft.client.aio.shared_lease_lock import create_lock
+from danube_raft.client.aio.watch import AsyncWatch
+from danube_raft.client.core.retry_policy import MAX_RETRY_BACKOFF_MS, RETRY_BACKOFF_MIN_MS, TRANSIENT_ERRORS
+from danube_raft.client.record import DELETE, Listing, Record, copy_record, find_lock_holder
 from danube_raft.wire.byte_key import to_plain_string
 from danube_raft.wire.client import LINEARIZABLE
 from danube_raft.wire.key_operations import RangeOp
@@ -20,19 +28,15 @@ class AsyncElection:
         """Name of the election, which is the prefix of its keys."""
         self._store = store
 
-    def campaign(self, value: Any, *, ttl_ms: int = 30_000, wait_ms: int | None = None) -> AsyncLock:
+    def campaign(
+        self, value: Any, *, ttl_ms: int | None = None, wait_ms: int | None = None, lease: AsyncLease | None = None
+    ) -> AsyncLock:
         """Create the lock that the leader holds. To campaign, use it as a context manager or call its `open` method.
 
-        The lock is not reentrant: a second campaign waits behind the first, even in the same client.
-
-        Args:
-            value: Identifies this candidate to other clients, which read it with `leader`. It is encoded immediately.
-            ttl_ms: TTL of the candidate's lease in milliseconds.
-            wait_ms: How long to wait to win, in milliseconds, before raising `Timeout`. None sets no limit.
-                Before the wait, the client requests a lease. In an outage, that request fails like any other, after
-                the client's `timeout_ms`.
+        `value` identifies this candidate to other clients, and the leader changes it with `proclaim`. The other
+        arguments are as in the client's `lock`.
         """
-        return AsyncLock(self._store, self.name, ttl_ms, wait_ms, value)
+        return create_lock(self._store, self.name, ttl_ms, wait_ms, value, lease)
 
     async def leader(self) -> Record | None:
         """Return the current leader's record, or None if there is no leader. The read is linearizable.
@@ -43,7 +47,47 @@ class AsyncElection:
         Raises:
             InvalidArgument: The oldest candidate is an ordinary key, such as `/orders/1001` for the name `/orders`.
         """
-        records = await self._store._list_records(RangeOp(prefix=f"{self.name}/"), LINEARIZABLE)  # noqa: SLF001 -- internal to the client
-        candidates = sort_lock_queue(self.name, records)
-        check_lock_waiters(self.name, candidates[:1])
-        return next(iter(candidates), None)
+        records = await self._store._list_records(RangeOp(prefix=f"{self.name}/"), LINEARIZABLE)
+        return find_lock_holder(self.name, records)
+
+    async def observe(self) -> AsyncGenerator[Record | None, None]:
+        """Yield what `leader` returns now, and again after each change: a new leader, a new value, or no leader.
+
+        After its first result, the generator outlasts outages. It skips changes only if they were compacted before it
+        read them. It ends when it is closed, or when the client is.
+        """
+        is_first = True
+        last_leader = None
+        async with aclosing(self._follow_leader()) as leaders:
+            async for leader in leaders:
+                if is_first or leader != last_leader:
+                    yield None if leader is None else copy_record(leader)
+                is_first = False
+                last_leader = leader
+
+    async def _follow_leader(self) -> AsyncGenerator[Record | None, None]:
+        """Yield the leader after each listing of the candidates, and after each revision that changes them."""
+        listing: Listing[AsyncWatch] | None = await self._store.list_and_watch(f"{self.name}/")
+        while listing is not None:
+            candidates = {record.key: record for record in listing.records}
+            with suppress(*TRANSIENT_ERRORS):
+                async with listing.watch as watch:
+                    while not watch.closed:
+                        yield find_lock_holder(self.name, candidates.values())
+                        for event in await watch.changes():
+                            if event.kind == DELETE:
+                                candidates.pop(event.key, None)
+                            else:
+                                candidates[event.key] = event.record
+                    return
+            listing = await self._list_again()
+
+    async def _list_again(self) -> Listing[AsyncWatch] | None:
+        """List and watch the candidates as soon as a node responds. Returns None if the client is closed."""
+        backoff_ms = RETRY_BACKOFF_MIN_MS
+        while not self._store._pool.owner.closed:
+            with suppress(*TRANSIENT_ERRORS):
+                return await self._store.list_and_watch(f"{self.name}/")
+            await sleep_ms(backoff_ms)
+            backoff_ms = min(2 * backoff_ms, MAX_RETRY_BACKOFF_MS)
+        return None

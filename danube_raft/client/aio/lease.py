@@ -16,8 +16,7 @@ TTLs also pause while the cluster has no leader, so a lease that was lost in an 
 afterwards. A task revokes it as soon as a node responds, but not before the application has closed it or the full TTL
 has passed.
 
-A lock is a lease with a position in a named queue. Each lock object has its own lease, so several tasks of one
-application can wait for the same lock.
+A lock is a lease with a position in a named queue. `shared_lease_lock.py` has the lock that uses an existing lease.
 """
 
 from __future__ import annotations
@@ -28,15 +27,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, TypeVar
+from weakref import WeakValueDictionary
 
 from danube_raft.client.aio.cancel_scope import CancelScope
-from danube_raft.client.aio.managed import (
-    MAX_RETRY_BACKOFF_MS,
-    RETRY_BACKOFF_MIN_MS,
-    TRANSIENT_ERRORS,
-    AsyncManagedResource,
-    start_background_task,
-)
+from danube_raft.client.aio.managed import AsyncManagedResource, start_background_task
 from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.aio.subscriber import finish_calls, get_mirror_open_times
 from danube_raft.client.aio.watch import AsyncWatch
@@ -50,9 +44,11 @@ from danube_raft.client.core.operation import (
     lease_keep_alive,
     lease_revoke,
     lock_list,
+    proclaim,
 )
 from danube_raft.client.core.pacing import LAST_TURN_MS
-from danube_raft.client.record import DELETE, Record, UnopenedLeaseId
+from danube_raft.client.core.retry_policy import MAX_RETRY_BACKOFF_MS, RETRY_BACKOFF_MIN_MS, TRANSIENT_ERRORS
+from danube_raft.client.record import DELETE, PutResult, Record, UnopenedLeaseId
 from danube_raft.client.state import HOW_TO_OPEN, State, should_report_loss
 from danube_raft.client.transaction import Condition, Key
 from danube_raft.errors import (
@@ -143,6 +139,11 @@ class AsyncLease(AsyncManagedResource):
         """The timer's largest delay since the last renewal, which measures how long the event loop was blocked."""
         self._cancel_scope: CancelScope | None = None
         """Cancels the block."""
+
+        self._state_callbacks: dict[Callable[[], None], None] = {}
+        """Tell the open locks on this lease that its state may have changed."""
+        self._lock_turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """By name, which of these locks may use the key `NAME/LEASE`."""
 
     # ---------------------------------------------------------------- for the owner
 
@@ -299,13 +300,18 @@ class AsyncLease(AsyncManagedResource):
         self._update_state()
 
     def _stop_renewing(self) -> None:
-        """Stop renewing the lease, and cancel its block."""
+        """Stop renewing the lease, cancel its block, and end the locks on it."""
+        self._update_locks()
         if self._state_timer is not None:
             self._state_timer.cancel()
         for task in self._background_tasks:
             task.cancel()
         if self._cancel_scope is not None:
             self._cancel_scope.cancel()
+
+    def _update_locks(self) -> None:
+        for callback in list(self._state_callbacks):
+            callback()
 
     async def _run_background_task(self, function: Callable[[], Awaitable[None]]) -> None:
         """Run a background task of the lease. An unexpected exception marks the lease as lost."""
@@ -417,6 +423,7 @@ class AsyncLease(AsyncManagedResource):
             self._mark_lost(self._explain_missed_renewals())
             return
         self._notify_listeners(state)
+        self._update_locks()
 
         if state is State.CONNECTED:
             self._state_timer_due_at = self._suspended_at
@@ -541,6 +548,18 @@ class AsyncLock(AsyncLease):
         self._check_held()
         return Key(self.key).has(create_revision=self._token)
 
+    async def proclaim(self, value: Any) -> PutResult:
+        """Replace the value of the lock's key, which `leader` and `observe` report, if the lock is still held.
+
+        Raises:
+            LeaseNotFound: The lock is not held. Nothing was written.
+        """
+        return await self._send(self._build_proclamation(value))
+
+    def _build_proclamation(self, value: Any) -> Request[PutResult]:
+        self.check()
+        return proclaim(self._store._codec, self._key, self._token, self._id, value)  # noqa: SLF001 -- internal to the client
+
     async def open(self) -> Self:
         """Acquire the lock without an `async with` block, and return it. Call `aclose` to release it.
 
@@ -635,7 +654,7 @@ class AsyncLock(AsyncLease):
                     self._name, self._id, wait_ms, self._encoded_value, self._cluster_id
                 )
             except LeaseNotFound:
-                self._mark_expired()
+                await self._handle_missing_waiter()
             except TRANSIENT_ERRORS as error:
                 self._last_error = error
                 await asyncio.sleep(delay_ms / 1_000)
@@ -651,12 +670,16 @@ class AsyncLock(AsyncLease):
                 break
         return False
 
+    async def _handle_missing_waiter(self) -> None:
+        """The lease is gone, or its key has left the queue. In both cases, the lock starts over with a new lease."""
+        self._mark_expired()
+
     async def _watch_key(self) -> None:
         """Mark the lock as lost when its key is deleted, or detached from its lease."""
         while True:
             # `_keep_alive` detects unreachable nodes, so errors are ignored here.
             with suppress(DanubeRaftError):
-                records, _, watch = await self._store.list_and_watch(self.key, keys_only=True)
+                records, _, watch = await self._store.list_and_watch(self.key, keys_only=True, exact=True)
                 watch._raise_on_socket_shortage()  # noqa: SLF001 -- internal to the client
                 async with watch:
                     if not any(map(self._is_own_record, records)) or await self._wait_for_key_loss(watch):
@@ -667,8 +690,7 @@ class AsyncLock(AsyncLease):
     async def _wait_for_key_loss(self, watch: AsyncWatch) -> bool:
         """Wait until the key no longer represents this lock. Returns False if the watch is closed."""
         async for event in watch:
-            # The watch covers a prefix, so it can match longer keys.
-            if event.key == self.key and (event.kind == DELETE or not self._is_own_record(event.record)):
+            if event.kind == DELETE or not self._is_own_record(event.record):
                 return True
         return False
 
@@ -677,4 +699,4 @@ class AsyncLock(AsyncLease):
 
         A recreated key fails the fence. A key with another lease can expire while this lease is still being renewed.
         """
-        return record.key == self.key and record.create_revision == self._token and record.lease == self._id
+        return record.create_revision == self._token and record.lease == self._id

@@ -23,22 +23,8 @@ from typing import Any, Self
 from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.aio.subscriber import Subscriber
 from danube_raft.client.core.callback_gate import CallbackGate
-from danube_raft.client.core.retry_policy import RETRYABLE_ERRORS
 from danube_raft.client.state import Listener, State
-from danube_raft.errors import (
-    ClusterIdMismatch,
-    Compacted,
-    Fatal,
-    FutureRevision,
-    NoConnection,
-    Rejected,
-)
-
-TRANSIENT_ERRORS = (*RETRYABLE_ERRORS, NoConnection, Compacted, FutureRevision, ClusterIdMismatch, Fatal)
-"""Errors after which a retry may succeed, on the same node or on another."""
-RETRY_BACKOFF_MIN_MS = 100
-MAX_RETRY_BACKOFF_MS = 2_000
-"""Bounds of the exponential backoff after a failed attempt."""
+from danube_raft.errors import Rejected
 
 
 class AsyncManagedResource(ABC):

@@ -23,13 +23,7 @@ from typing import Self, TypeAlias
 
 from danube_raft.client.aio.cancel_scope import CancelScope
 from danube_raft.client.aio.channel import resolve_future
-from danube_raft.client.aio.managed import (
-    MAX_RETRY_BACKOFF_MS,
-    RETRY_BACKOFF_MIN_MS,
-    TRANSIENT_ERRORS,
-    AsyncManagedResource,
-    start_background_task,
-)
+from danube_raft.client.aio.managed import AsyncManagedResource, start_background_task
 from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.aio.subscriber import (
     MAX_PENDING_COROUTINES,
@@ -43,6 +37,7 @@ from danube_raft.client.core.endpoints import MEMBER_DISCOVERY_INTERVAL_MS
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.mirror_state import MirrorContents, MirrorMapping
 from danube_raft.client.core.operation import empty_read
+from danube_raft.client.core.retry_policy import MAX_RETRY_BACKOFF_MS, RETRY_BACKOFF_MIN_MS, TRANSIENT_ERRORS
 from danube_raft.client.record import Event
 from danube_raft.client.state import State
 from danube_raft.errors import (
@@ -299,7 +294,10 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
     A read of keys raises `Rejected` until `open` has loaded them.
     """
 
-    def __init__(self, store: AsyncStoreBase, prefix: str | bytes, on_change: OnChange | None, max_bytes: int) -> None:
+    def __init__(
+        self, store: AsyncStoreBase, prefix: str | bytes, on_change: OnChange | None, max_bytes: int, exact: bool
+    ) -> None:
+        self._is_exact = exact
         self.contents = MirrorContents(prefix, max_bytes, builds_events=on_change is not None)
         AsyncConnection.__init__(self, store)
         MirrorMapping.__init__(self, self.contents)
@@ -351,7 +349,9 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
 
     async def _open_watch(self) -> AsyncWatch:
         contents = self._contents
-        records, revision, watch = await self._store.list_and_watch(contents.prefix, max_bytes=contents.max_bytes)
+        records, revision, watch = await self._store.list_and_watch(
+            contents.prefix, max_bytes=contents.max_bytes, exact=self._is_exact
+        )
         async with AsyncExitStack() as exit_stack:
             exit_stack.push_async_exit(watch)
             changes = await contents.replace(records, revision)

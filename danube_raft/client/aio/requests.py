@@ -44,12 +44,18 @@ from danube_raft.errors import (
 )
 from danube_raft.net import describe_dns_failures
 from danube_raft.wire.arguments import explain_float
-from danube_raft.wire.client import LINEARIZABLE, SESSION, STALE, needs_deduplication_serial, validate_before_sending
+from danube_raft.wire.byte_key import next_key, to_key
+from danube_raft.wire.client import (
+    LINEARIZABLE,
+    SESSION,
+    STALE,
+    Consistency,
+    needs_deduplication_serial,
+    validate_before_sending,
+)
 from danube_raft.wire.cluster_operations import LeadershipPollOp, MembersOp, StatusOp
 from danube_raft.wire.key_operations import DeleteOp, RangeOp
 
-Consistency = str | None
-"""`linearizable`, `session` or `stale`. None selects the client's default consistency level."""
 T = TypeVar("T")
 
 MAX_INSPECTED_LOCK_KEYS = 2_000
@@ -63,7 +69,7 @@ class AsyncStoreBase:
         self,
         endpoints: str | Sequence[str],
         timeout_ms: int = TIMEOUT_MS,
-        consistency: str = LINEARIZABLE,
+        consistency: Consistency = LINEARIZABLE,
         codec: Codec = JSON,
         raw: bool = False,
         key: str | None = None,
@@ -79,7 +85,7 @@ class AsyncStoreBase:
         self._endpoints = Endpoints.parse(endpoints)
         self._timeout_ms = timeout_ms
         # A node of release 0.11.0 would take a missing level for `session`.
-        self._consistency = consistency or LINEARIZABLE
+        self._consistency: Consistency = consistency or LINEARIZABLE
         self._codec: Codec = RAW if raw else codec
         self._pool = AsyncPool(Keyring(key, key_file))
         self._callback_gate = CallbackGate()
@@ -110,7 +116,7 @@ class AsyncStoreBase:
     async def _call(
         self,
         request: Request[Any],
-        consistency: Consistency = None,
+        consistency: Consistency | None = None,
         endpoint: str | None = None,
         timeout_ms: int | None = None,
         cluster_id: int = 0,
@@ -259,7 +265,7 @@ class AsyncStoreBase:
     async def _send(
         self,
         request: Request[T],
-        consistency: Consistency = None,
+        consistency: Consistency | None = None,
         endpoint: str | None = None,
         timeout_ms: int | None = None,
         cluster_id: int = 0,
@@ -269,7 +275,7 @@ class AsyncStoreBase:
         return request.decode(call.result)
 
     async def _iter_pages(
-        self, request: Request[ResultPage[T]], consistency: Consistency = None
+        self, request: Request[ResultPage[T]], consistency: Consistency | None = None
     ) -> AsyncGenerator[ResultPage[T], None]:
         next_request: Request[ResultPage[T]] | None = request
         cluster_id = 0
@@ -293,7 +299,7 @@ class AsyncStoreBase:
             # A stale listing stays stale, because a node that has restarted without a quorum rejects session reads.
             consistency = STALE if is_stale else SESSION
 
-    async def _list_records(self, query: RangeOp, consistency: Consistency) -> list[Record]:
+    async def _list_records(self, query: RangeOp, consistency: Consistency | None) -> list[Record]:
         request = operation.list_records(self._codec, query, query.limit)
         return [record async for page in self._iter_pages(request, consistency) for record in page.items]
 
@@ -331,7 +337,7 @@ class AsyncStoreBase:
         deletes: bool = True,
         latest: bool = False,
         exact: bool = False,
-        consistency: Consistency = None,
+        consistency: Consistency | None = None,
     ) -> AsyncWatch:
         """Watch the keys under one or more prefixes. Close the watch after use.
 
@@ -387,6 +393,7 @@ class AsyncStoreBase:
         prev: bool = False,
         keys_only: bool = False,
         max_bytes: int | None = None,
+        exact: bool = False,
     ) -> Listing[AsyncWatch]:
         """List the records under a prefix, and watch all later changes without a gap.
 
@@ -395,6 +402,7 @@ class AsyncStoreBase:
             prev: Include the previous record in each event.
             keys_only: Omit the values from records and events.
             max_bytes: Memory limit for the listed records, in bytes. None means no limit.
+            exact: Treat `prefix` as a single key, as in `watch`.
 
         Returns:
             The records, their revision, and a watch that starts at the next revision. Close the watch after use.
@@ -403,20 +411,25 @@ class AsyncStoreBase:
             RequestTooLarge: The records exceed `max_bytes`.
         """
         with suppress(ClusterIdMismatch):
-            return await self._list_and_watch(prefix, prev, keys_only, max_bytes)
+            return await self._list_and_watch(prefix, prev, keys_only, max_bytes, exact)
         # The client has switched to another cluster during the listing, or has no usable cluster.
-        return await self._list_and_watch(prefix, prev, keys_only, max_bytes)
+        return await self._list_and_watch(prefix, prev, keys_only, max_bytes, exact)
 
     async def _list_and_watch(
-        self, prefix: str | bytes, prev: bool, keys_only: bool, max_bytes: int | None
+        self, prefix: str | bytes, prev: bool, keys_only: bool, max_bytes: int | None, exact: bool
     ) -> Listing[AsyncWatch]:
-        request = operation.list_records(self._codec, RangeOp(prefix=prefix, keys_only=keys_only))
+        options = WatchOptions.create((prefix,), None, prev, keys_only, puts=True, deletes=True, exact=exact)
+        query = RangeOp(prefix=prefix, keys_only=keys_only)
+        if exact:
+            key = to_key(prefix) if isinstance(prefix, bytes) else prefix
+            query = RangeOp(start=key, end=next_key(key), keys_only=keys_only)
+        request = operation.list_records(self._codec, query)
         records: list[Record] = []
         revision = 0
         cluster_id = 0
         memory_bytes = 0
         # A watch consumer must never go back in time, so the listing cannot be a stale read.
-        consistency = SESSION if self._consistency == STALE else None
+        consistency: Consistency | None = SESSION if self._consistency == STALE else None
 
         async for page in self._iter_pages(request, consistency):
             records += page.items
@@ -426,5 +439,4 @@ class AsyncStoreBase:
             revision = page.revision
             cluster_id = page.cluster_id
 
-        options = WatchOptions.create(prefix, revision + 1, prev, keys_only, puts=True, deletes=True)
         return Listing(records, revision, await self._open_watch(options, revision + 1, cluster_id))

@@ -14,6 +14,8 @@ may have modified the values in the meantime.
 from __future__ import annotations
 
 from collections.abc import Generator
+from random import Random
+from types import CoroutineType
 from typing import Any, SupportsIndex, TypeVar
 
 from danube_raft.client.core import operation
@@ -33,6 +35,8 @@ RequestSequence = Generator[Request[Any], tuple[Any, int], T]
 
 MAX_OPTIMISTIC_ATTEMPTS = 10
 """Maximum number of optimistic attempts that `_run_txn_optimistically` makes under contention."""
+MAX_BACKOFF_DOUBLINGS = 3
+"""More would let a client that has just succeeded starve those that have failed."""
 
 
 def contention_error(timeout_ms: int) -> Timeout:
@@ -119,6 +123,26 @@ def _build_mismatch(record: Record | None) -> SwapResult:
     if record is None:
         return SwapResult(swapped=False, revision=0, version=0, current=None)
     return SwapResult(swapped=False, revision=record.mod_revision, version=record.version, current=record)
+
+
+def replace_record(codec: Codec, key: str | bytes, record: Record | None, new: Any) -> Request[bool]:
+    """Store the result of `update`'s function if the key still has `record`, and keep its lease."""
+    if new is None or isinstance(new, CoroutineType):
+        if new is not None:
+            new.close()
+        raise InvalidArgument(
+            f"cannot update {key!r}: the function must return the new value, and must not be `async def`"
+        )
+
+    target = Key(key)
+    condition = target.is_absent() if record is None else target.has(mod_revision=record.mod_revision)
+    step = target.put(new, keep_lease=record is not None and record.lease != 0)
+    return build_request(when(condition).then(step).to_wire(codec), lambda result: result.succeeded)
+
+
+def choose_backoff_ms(random: Random, attempt_ms: float, conflict_count: int) -> float:
+    """Return the pause after a conflict. It scales with the attempt, during which another client can interfere."""
+    return random.uniform(0, attempt_ms * (2 << min(conflict_count, MAX_BACKOFF_DOUBLINGS)))
 
 
 def transact(codec: Codec, txn: Txn) -> RequestSequence[Outcome]:

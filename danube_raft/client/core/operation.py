@@ -27,7 +27,7 @@ from danube_raft.client.record import (
     with_waiter_codec,
 )
 from danube_raft.client.transaction import Key, Outcome, Txn, check_lease_choice, when
-from danube_raft.client.value import JSON, Codec
+from danube_raft.client.value import JSON, RAW, Codec
 from danube_raft.errors import InvalidArgument, LeaseNotFound, Uncertain
 from danube_raft.wire import arguments
 from danube_raft.wire.byte_key import prefix_end, to_key, to_plain_string
@@ -84,7 +84,7 @@ from danube_raft.wire.lease_operations import (
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID, MAX_INTEGER, MAX_LEASE_ID
 from danube_raft.wire.passwords import hash_password
 from danube_raft.wire.status import MemberChangeProgress, QuotaStatus
-from danube_raft.wire.transactions import TxnOp
+from danube_raft.wire.transactions import TxnOp, TxnResult
 from danube_raft.wire.user_operations import (
     PermissionRow,
     RoleListOp,
@@ -282,13 +282,31 @@ def next_lease_page_first_id(first_id: int, page: list[LeaseInfo]) -> int | None
 def encode_lock_value(codec: Codec, value: Any) -> bytes:
     """Encode the value of a lock's key."""
     # With JSON, None is stored as null, because an empty value could not be decoded. Other codecs may not encode None.
-    return b"" if value is None and codec is not JSON else codec.encode(value)
+    return b"" if value is None and codec is not JSON else encode_new_value(codec, value)
 
 
 def lock(name: str, lease: int, wait_ms: int, encoded_value: bytes) -> Request[LockResult]:
     """Join the queue of a lock, and wait up to `wait_ms` to acquire it."""
     op = LockOp(name=name, lease=lease, wait_ms=wait_ms, value=encoded_value)
     return build_request(op, lambda result: result, min_args=4)
+
+
+def proclaim(codec: Codec, key: str, token: int, lease: int, value: Any) -> Request[PutResult]:
+    """Replace the value of a lock's key if the lock is held."""
+    step = Key(key).put(encode_lock_value(codec, value), lease=lease)
+    transaction = when(Key(key).has(create_revision=token, lease=lease)).then(step)
+
+    def convert(result: TxnResult) -> PutResult:
+        if not result.succeeded:
+            raise LeaseNotFound(f"lost the lock: its key {key} was deleted or modified, so nothing was written")
+        return transaction.outcome(result, codec)[step]
+
+    return build_request(transaction.to_wire(RAW), convert)
+
+
+def unlock(key: str, token: int) -> Request[None]:
+    """Delete a lock's key if it has this fencing token."""
+    return build_request_without_result(when(Key(key).has(create_revision=token)).then(Key(key).delete()).to_wire(RAW))
 
 
 def lock_list(codec: Codec, prefix: str | bytes) -> Request[tuple[list[LockInfo], bool]]:

@@ -37,6 +37,15 @@ BUSY_ERRORS = (errors.Overloaded, errors.Timeout, errors.Uncertain)
 RETRYABLE_ERRORS = (errors.NotLeader, errors.NoLeader, *BUSY_ERRORS)
 """Errors for which a retry may succeed, on another node or later on the same node."""
 
+TRANSIENT_ERRORS = (
+    *RETRYABLE_ERRORS, errors.NoConnection, errors.Compacted, errors.FutureRevision, errors.ClusterIdMismatch,
+    errors.Fatal,
+)  # fmt: skip
+"""Errors of a whole request that a mirror, lease, lock or observer outlasts by starting over."""
+RETRY_BACKOFF_MIN_MS = 100
+MAX_RETRY_BACKOFF_MS = 2_000
+"""Bounds of the exponential backoff after such an error."""
+
 NODE_SPECIFIC_ERRORS = (
     errors.Fatal, errors.NoSpace, errors.ProtocolVersion, errors.PermissionDenied, errors.Unauthenticated,
 )  # fmt: skip

@@ -90,7 +90,7 @@ class WatchOptions(NamedTuple):
     """How many bytes the node may send ahead of the consumer."""
     exact: bool = False
     """Whether the only prefix is a whole key."""
-    consistency: str | None = None
+    consistency: wire.Consistency | None = None
     """The consistency level of the watch's requests. With `stale`, a node without a leader serves the watch."""
 
     @staticmethod
@@ -103,7 +103,7 @@ class WatchOptions(NamedTuple):
         deletes: bool,
         latest: bool = False,
         exact: bool = False,
-        consistency: str | None = None,
+        consistency: wire.Consistency | None = None,
     ) -> WatchOptions:
         """The options for one prefix or several. Raises InvalidArgument or RequestTooLarge."""
         prefix_list: Sequence[str | bytes] = (prefixes,) if isinstance(prefixes, (str, bytes)) else prefixes

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
+from danube_raft.client.record import PutResult
 from danube_raft.client.runtime.with_block import guarded_exit
 from danube_raft.client.state import State, should_report_loss
 from danube_raft.client.sync.managed import ManagedResource
@@ -66,7 +67,7 @@ class Lease(ManagedResource):
         self._async_resource.check()
 
     def close(self) -> None:
-        """Revoke the lease, which deletes its keys and releases a lock. In a forked process, this does nothing.
+        """Revoke the lease, which deletes its keys, or release the lock. In a forked process, this does nothing.
 
         If no node responds, the background thread retries until the client is closed.
         """
@@ -108,10 +109,27 @@ class Lock(Lease):
     _async_resource: AsyncLock
     _is_contended = True
 
-    def __init__(self, store: StoreBase, name: str, ttl_ms: int, wait_ms: int | None, value: Any) -> None:
+    def __init__(
+        self, store: StoreBase, name: str, ttl_ms: int | None, wait_ms: int | None, value: Any, lease: Lease | None
+    ) -> None:
+        # The asyncio client rejects anything else.
+        async_lease = lease._async_resource if isinstance(lease, Lease) else lease  # noqa: SLF001 -- internal to the client
         ManagedResource.__init__(
-            self, store, lambda background: background.lock(name, ttl_ms=ttl_ms, wait_ms=wait_ms, value=value)
+            self,
+            store,
+            lambda background: background.lock(name, ttl_ms=ttl_ms, wait_ms=wait_ms, value=value, lease=async_lease),
         )
+        self._store = store
+
+    def proclaim(self, value: Any) -> PutResult:
+        """Replace the value of the lock's key, which `leader` and `observe` report, if the lock is still held.
+
+        Raises:
+            LeaseNotFound: The lock is not held. Nothing was written.
+        """
+        # The calling thread sends the request, so that a callback in the background thread can call this too.
+        lock = self._async_resource
+        return self._store._send(lock._build_proclamation(value), cluster_id=lock._cluster_id)  # noqa: SLF001 -- internal to the client
 
     @property
     def token(self) -> int:

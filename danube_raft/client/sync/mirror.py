@@ -47,11 +47,12 @@ class Mirror(ManagedResource, MirrorMapping):
         prefix: str | bytes,
         on_change: Callable[[list[Event]], object] | None,
         max_bytes: int,
+        exact: bool,
     ) -> None:
         ManagedResource.__init__(
             self,
             store,
-            lambda background: background.mirror(prefix, on_change=on_change, max_bytes=max_bytes),
+            lambda background: background.mirror(prefix, on_change=on_change, max_bytes=max_bytes, exact=exact),
             keep_open=on_change is not None,
         )
         release_in_thread_after_gc(self, self._async_resource)

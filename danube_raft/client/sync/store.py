@@ -5,8 +5,10 @@ The synchronous client, `MetadataStore`.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import closing, suppress
+from contextlib import closing
+from copy import deepcopy
 from functools import partial
 from types import CoroutineType
 from typing import Any, Literal, SupportsIndex, TypeVar, overload
@@ -15,26 +17,16 @@ from danube_raft.client.core import comparison, operation, pipeline
 from danube_raft.client.core.backlog import BulkBacklog, IncompleteReporter
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.comparison import RequestSequence
-from danube_raft.client.core.final_errors import uncertain_member_change_error
 from danube_raft.client.core.link import ITEMS_PER_YIELD, now_ms
 from danube_raft.client.core.operation import (
-    NodeDigest,
-    NodeName,
-    Paths,
-    Progress,
     Request,
-    SnapshotInfo,
     build_request,
-    build_request_without_result,
 )
 from danube_raft.client.core.pipeline import Job, Pipeline
-from danube_raft.client.core.prefix_ranking import PrefixRanking
-from danube_raft.client.core.retry_policy import RETRYABLE_ERRORS
 from danube_raft.client.record import (
     AuditRecord,
     Event,
     LeaseInfo,
-    LockInfo,
     MetaOptions,
     PutResult,
     QueuePosition,
@@ -45,77 +37,35 @@ from danube_raft.client.record import (
     lease_id,
 )
 from danube_raft.client.runtime.claim import Claim
-from danube_raft.client.sync.channel import Items, run_in_thread, sleep_ms
+from danube_raft.client.sync.admin import AdminStore
+from danube_raft.client.sync.channel import Items, sleep_ms
 from danube_raft.client.sync.election import Election
 from danube_raft.client.sync.leadership import LeadershipHandle
 from danube_raft.client.sync.lease import Lease, Lock
 from danube_raft.client.sync.managed import finish_callback
 from danube_raft.client.sync.mirror import Connection, Mirror
 from danube_raft.client.sync.reader import InputReader
-from danube_raft.client.sync.requests import Consistency, StoreBase
+from danube_raft.client.sync.requests import StoreBase
 from danube_raft.client.transaction import Outcome, Txn
-from danube_raft.client.value import JSON
 from danube_raft.errors import (
-    ClusterIdMismatch,
     Compacted,
     DanubeRaftError,
     Incomplete,
     InvalidArgument,
-    NoConnection,
-    PermissionDenied,
-    Rejected,
     TooManyOperations,
-    Uncertain,
 )
-from danube_raft.wire.arguments import USERS_PREFIX
 from danube_raft.wire.audit_operations import AuditOp, RevisionsBeforeOp
-from danube_raft.wire.client import LINEARIZABLE, SESSION, STALE
-from danube_raft.wire.cluster_operations import (
-    ChangeMembersOp,
-    DiagnosticsOp,
-    DigestOp,
-    MemberReportOp,
-    MembersOp,
-    StatusOp,
-    UsageOp,
-)
+from danube_raft.wire.client import LINEARIZABLE, SESSION, Consistency
 from danube_raft.wire.codec import as_named_tuple
-from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.key_operations import AdvanceCounterOp, AllocateIdOp, CompactOp, DeleteOp, DeletePrefixOp, RangeOp
 from danube_raft.wire.limits import MAX_AUDIT_REVISIONS
-from danube_raft.wire.status import (
-    MemberChangeProgress,
-    MemberStatus,
-    NodeDiagnostics,
-    NodeStatus,
-    NodeUsage,
-    PrefixSize,
-    QuotaStatus,
-)
-from danube_raft.wire.user_operations import (
-    AuthDisableOp,
-    AuthEnableOp,
-    RoleAddOp,
-    RoleGrantOp,
-    RoleRemoveOp,
-    RoleRevokeOp,
-    UserCopiesOp,
-    UserCreateOp,
-    UserGrantRoleOp,
-    UserKeyAddOp,
-    UserKeyRemoveOp,
-    UserPasswordOp,
-    UserRemoveOp,
-    UserRevokeRoleOp,
-    WhoamiOp,
-)
 
 T = TypeVar("T")
 MAX_MIRROR_BYTES = 256 << 20
 """Default memory limit of a mirror."""
 
 
-class MetadataStore(StoreBase):
+class MetadataStore(AdminStore):
     """A client for a danube-raft cluster, with automatic retries and failover between nodes.
 
     The client connects on its first request. Use it as a context manager, or call `close` after use. Retried
@@ -157,7 +107,7 @@ class MetadataStore(StoreBase):
         option: Literal[MetaOptions.NONE, MetaOptions.WITH_PREV_KEY] = ...,
         *,
         revision: int | None = ...,
-        consistency: Consistency = ...,
+        consistency: Consistency | None = ...,
     ) -> Record | None: ...
 
     @overload
@@ -167,7 +117,7 @@ class MetadataStore(StoreBase):
         option: Literal[MetaOptions.WITH_PREFIX],
         *,
         revision: int | None = ...,
-        consistency: Consistency = ...,
+        consistency: Consistency | None = ...,
     ) -> list[Record]: ...
 
     def get(
@@ -176,7 +126,7 @@ class MetadataStore(StoreBase):
         option: MetaOptions = MetaOptions.NONE,
         *,
         revision: int | None = None,
-        consistency: Consistency = None,
+        consistency: Consistency | None = None,
     ) -> Record | list[Record] | None:
         """Return the record of a key, or None if the key does not exist.
 
@@ -199,7 +149,7 @@ class MetadataStore(StoreBase):
         revision: int | None = None,
         keys_only: bool = False,
         reverse: bool = False,
-        consistency: Consistency = None,
+        consistency: Consistency | None = None,
     ) -> list[Record]:
         """Return the records whose keys start with `prefix`, in key order and from a single revision.
 
@@ -223,7 +173,7 @@ class MetadataStore(StoreBase):
         revision: int | None = None,
         keys_only: bool = False,
         reverse: bool = False,
-        consistency: Consistency = None,
+        consistency: Consistency | None = None,
     ) -> list[Record]:
         """Return the records with `start <= key < end`, in key order and from a single revision.
 
@@ -247,7 +197,7 @@ class MetadataStore(StoreBase):
         revision: int | None = None,
         keys_only: bool = False,
         reverse: bool = False,
-        consistency: Consistency = None,
+        consistency: Consistency | None = None,
     ) -> Generator[list[Record], None, None]:
         """Yield the records whose keys start with `prefix`, one page at a time. All pages are from the same revision.
 
@@ -270,19 +220,21 @@ class MetadataStore(StoreBase):
                 yield page.items
 
     def keys(
-        self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency = None
+        self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency | None = None
     ) -> list[str]:
         """Return the keys that start with `prefix`, in order. `revision` and `consistency` work as in `get`."""
         records = self.get_prefix(prefix, revision=revision, keys_only=True, consistency=consistency)
         return [record.key for record in records]
 
-    def count(self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency = None) -> int:
+    def count(
+        self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency | None = None
+    ) -> int:
         """Return the number of keys that start with `prefix`. `revision` and `consistency` work as in `get`."""
         request = operation.count_keys(RangeOp(prefix=prefix, revision=revision))
         return sum([page_count for page in self._iter_pages(request, consistency) for page_count in page.items])
 
     def get_children(
-        self, path: str | bytes, *, revision: int | None = None, consistency: Consistency = None
+        self, path: str | bytes, *, revision: int | None = None, consistency: Consistency | None = None
     ) -> list[str]:
         """Return the full keys of all descendants of `path`, treating `/` as the separator.
 
@@ -296,7 +248,7 @@ class MetadataStore(StoreBase):
         return self.get_children(path)
 
     def get_bulk(
-        self, prefix: str | bytes, *, revision: int | None = None, consistency: Consistency = None
+        self, prefix: str | bytes, *, revision: int | None = None, consistency: Consistency | None = None
     ) -> list[VersionedValue]:
         """Return the key, undecoded value and version of every key that starts with `prefix`.
 
@@ -305,7 +257,7 @@ class MetadataStore(StoreBase):
         request = operation.get_bulk(prefix, revision)
         return [entry for page in self._iter_pages(request, consistency) for entry in page.items]
 
-    def revision(self, *, consistency: Consistency = None) -> int:
+    def revision(self, *, consistency: Consistency | None = None) -> int:
         """Return the current revision of the store.
 
         By default, the revision includes every write that was acknowledged before the call.
@@ -313,7 +265,7 @@ class MetadataStore(StoreBase):
         call = self._call(operation.empty_read(), consistency)
         return call.revision
 
-    def audit(self, revisions: Iterable[int], *, consistency: Consistency = None) -> dict[int, AuditRecord]:
+    def audit(self, revisions: Iterable[int], *, consistency: Consistency | None = None) -> dict[int, AuditRecord]:
         """Return the time, cause, user and client host of each revision. Only admins get users and hosts.
 
         The result omits a revision that is below the compaction revision, does not exist yet, or was stored by a
@@ -327,7 +279,7 @@ class MetadataStore(StoreBase):
             records += [as_named_tuple(AuditRecord, row) for row in rows]
         return {record.revision: record for record in records}
 
-    def revisions_before(self, time_ms: int, *, consistency: Consistency = None) -> RevisionsBefore:
+    def revisions_before(self, time_ms: int, *, consistency: Consistency | None = None) -> RevisionsBefore:
         """Find the revision that was current just before the Unix time `time_ms`, among those that `audit` returns."""
         request = build_request(RevisionsBeforeOp(time_ms=time_ms), lambda result: RevisionsBefore(*result))
         return self._send(request, consistency)
@@ -439,6 +391,38 @@ class MetadataStore(StoreBase):
         return self._run_request_sequence(
             comparison.compare_and_swap(self._codec, key, expected, new, ttl_ms, lease, keep_lease)
         )
+
+    def update(self, key: str | bytes, function: Callable[[Any], T], *, default: Any = None) -> T:
+        """Atomically replace the value of a key with `function(value)`, and return the new value.
+
+        If another client writes the key in between, `function` is called again with the new value, so it should have no
+        side effects. At most one of its results is written. The key keeps its lease or TTL.
+
+        Args:
+            key: The key to update.
+            function: Returns the new value, which must not be None. To write nothing, it raises an exception.
+            default: The value that `function` receives, as a copy, if the key does not exist.
+
+        Raises:
+            Timeout: Other clients kept changing the key for the client's `timeout_ms`. Nothing was written.
+            Uncertain: The last result may have been written, or may still be. The call does not try again.
+        """
+        deadline = now_ms() + self._timeout_ms
+        for conflict_count in itertools.count():
+            started_at = now_ms()
+            read = operation.get(self._codec, key, None)
+            call = self._call(read, LINEARIZABLE)
+            record = read.decode(call.fields)
+            new_value = function(deepcopy(default) if record is None else record.value)
+            swap = comparison.replace_record(self._codec, key, record, new_value)
+            if self._send(swap, cluster_id=call.cluster_id):
+                return new_value
+
+            backoff_ms = comparison.choose_backoff_ms(self._pool.session.random, now_ms() - started_at, conflict_count)
+            if now_ms() + backoff_ms >= deadline:
+                break
+            sleep_ms(backoff_ms)
+        raise comparison.contention_error(self._timeout_ms)
 
     def allocate_monotonic_id(self, counter: str, count: int = 1) -> int:
         """Allocate `count` consecutive IDs from the named counter, and return the first. IDs are never reused."""
@@ -567,7 +551,7 @@ class MetadataStore(StoreBase):
         return self._write_many(txns, backlog, on_result, on_error, on_incomplete)
 
     def get_many(
-        self, keys: Items[str | bytes], *, revision: int | None = None, consistency: Consistency = None
+        self, keys: Items[str | bytes], *, revision: int | None = None, consistency: Consistency | None = None
     ) -> Generator[Record | None, None, None]:
         """Read many keys with pipelined requests, and yield the record of each key (or None) in input order.
 
@@ -623,7 +607,7 @@ class MetadataStore(StoreBase):
         return InputReader(items, backlog)
 
     def _run_pipelined(
-        self, reader: InputReader, consistency: str, stops_at_error: bool, is_write: bool = False
+        self, reader: InputReader, consistency: Consistency, stops_at_error: bool, is_write: bool = False
     ) -> Generator[list[Job] | DanubeRaftError, None, None]:
         """Yield the finished jobs in input order.
 
@@ -768,6 +752,7 @@ class MetadataStore(StoreBase):
         *,
         on_change: Callable[[list[Event]], object] | None = None,
         max_bytes: int = MAX_MIRROR_BYTES,
+        exact: bool = False,
     ) -> Mirror:
         """Create a mirror: a live, in-memory copy of the records under a prefix.
 
@@ -778,8 +763,9 @@ class MetadataStore(StoreBase):
             on_change: Called first with all existing records, then with the events of each revision after the mirror
                 has applied them. It may be `async def`, and must not block.
             max_bytes: Memory limit in bytes. If the records exceed it, the mirror fails with `RequestTooLarge`.
+            exact: Treat `prefix` as a single key, as in `watch`.
         """
-        return Mirror(self, prefix, on_change, max_bytes)
+        return Mirror(self, prefix, on_change, max_bytes, exact)
 
     def lease(self, ttl_ms: int = 30_000) -> Lease:
         """Create a lease that is renewed in the background until it is closed.
@@ -791,20 +777,29 @@ class MetadataStore(StoreBase):
         """
         return Lease(self, ttl_ms)
 
-    def lock(self, name: str, *, ttl_ms: int = 30_000, wait_ms: int | None = None, value: Any = None) -> Lock:
+    def lock(
+        self,
+        name: str,
+        *,
+        ttl_ms: int | None = None,
+        wait_ms: int | None = None,
+        value: Any = None,
+        lease: Lease | None = None,
+    ) -> Lock:
         """Create a distributed lock. To acquire it, use it as a context manager or call its `open` method.
 
         The lock is not reentrant: a second lock with the same name waits behind the first, even in the same client.
 
         Args:
             name: Name of the lock, which is the prefix of its keys.
-            ttl_ms: TTL of the lock's lease in milliseconds. If the holder crashes, other clients wait up to this long.
+            ttl_ms: TTL of the lock's own lease in milliseconds, 30,000 by default. If the holder crashes, other clients
+                wait up to this long. In an outage, the request for that lease fails after the client's `timeout_ms`.
             wait_ms: How long to wait for the lock, in milliseconds, before raising `Timeout`. None sets no limit.
-                Before the wait, the client requests a lease. In an outage, that request fails like any other, after
-                the client's `timeout_ms`.
             value: The value of the lock's key, which other clients can read. It is encoded immediately.
+            lease: An open lease of this client, instead of a lease of the lock's own. The lock is lost with it, and a
+                wait then raises `LeaseNotFound`. Closing the lock leaves the lease open.
         """
-        return Lock(self, name, ttl_ms, wait_ms, value)
+        return Lock(self, name, ttl_ms, wait_ms, value, lease)
 
     def election(self, name: str) -> Election:
         """Return a handle for the named leader election among clients.
@@ -823,498 +818,6 @@ class MetadataStore(StoreBase):
             endpoint: Client address of the node, as `host:port`. Defaults to the client's first endpoint.
         """
         return LeadershipHandle(self._endpoints.addresses[0] if endpoint is None else endpoint, self._pool)
-
-    # ---------------------------------------------------------------- nodes, snapshots and digests
-    # With authentication enabled, most of the remaining methods require an admin's access key.
-
-    def status(self, endpoint: str | None = None) -> NodeStatus:
-        """Return the status report of the node at `endpoint` (`host:port`), or of any node by default."""
-        return self._send(build_request(StatusOp(), lambda result: result.status), endpoint=endpoint)
-
-    def diagnostics(self, endpoint: str | None = None) -> NodeDiagnostics:
-        """Return the diagnostics of the node at `endpoint` (`host:port`), or of any node by default.
-
-        This is the data that `danube-raft doctor` analyzes: the last minutes of activity, elections, restarts and host
-        information.
-        """
-        return self._send(build_request(DiagnosticsOp(), lambda result: result.diagnostics), endpoint=endpoint)
-
-    def usage(self, endpoint: str | None = None) -> NodeUsage:
-        """Return the load on the node at `endpoint` (`host:port`), or on any node by default.
-
-        A node starts collecting usage at the first call and stops 30 seconds after the last call, so the first response
-        reports only watches.
-
-        Returns:
-            A dict with `clients`, `prefixes` and `slowest`, which cover the last `window_ms` milliseconds.
-        """
-        return self._send(build_request(UsageOp(), lambda result: result.usage), endpoint=endpoint)
-
-    def member_report(self, node_id: int, report: str, endpoint: str | None = None) -> dict[str, Any]:
-        """Return a report of a member that this client cannot connect to. Another node fetches it over its peer link.
-
-        Args:
-            node_id: The ID of the member.
-            report: `"status"`, `"diagnostics"` or `"usage"`. The result is what the method of this name returns.
-            endpoint: The node that fetches the report. Defaults to any node.
-
-        Raises:
-            Timeout: The member did not respond.
-        """
-        request = build_request(MemberReportOp(node_id, report), lambda result: result.report)
-        return self._send(request, endpoint=endpoint)
-
-    def lock_list(self, prefix: str | bytes = "") -> tuple[list[LockInfo], bool]:
-        """List the locks and elections under `prefix`, from one node's local state.
-
-        Returns:
-            The locks, and whether the list is complete. In a very large store it may be incomplete.
-        """
-        return self._send(operation.lock_list(self._codec, prefix))
-
-    def whoami(self) -> dict[str, Any]:
-        """Return the user that this client's access key belongs to, and that user's permissions.
-
-        In the result, `client_port` lists the public keys with which nodes authenticate to clients. For a user with
-        roles, `roles` maps each role to the key, range end and access type of its permissions. `snapshot` is
-        present only for a user with the snapshot permission.
-        """
-        return self._send(build_request(WhoamiOp(), lambda result: result.identity))
-
-    def snapshot_take(self, index: int = 0, *, consistency: Consistency = None) -> tuple[int, SnapshotInfo | None]:
-        """Request a snapshot that includes the log up to `index`. Use a client with a single endpoint.
-
-        Args:
-            index: A log index. 0 means the node's applied index.
-            consistency: Consistency level if `index` is 0. Defaults to the client's level. With `"linearizable"`, the
-                snapshot contains every write that was acknowledged before the call. `"stale"` works without a quorum,
-                also on a node that has restarted, but the snapshot may lack acknowledged writes.
-
-        Returns:
-            The index, and the snapshot's metadata. If the metadata is None, the snapshot is not ready: call this method
-            again with the returned index.
-        """
-        if index:
-            # The index alone determines what the snapshot must contain.
-            return self._send(operation.snapshot_take(index), STALE)
-        if (consistency or self._consistency) == LINEARIZABLE:
-            self._call(operation.empty_read(), LINEARIZABLE)
-        return self._send(operation.snapshot_take(index), consistency)
-
-    def snapshot_chunk(self, meta: SnapshotInfo, offset: int) -> bytes | None:
-        """Read up to 1 MiB of a snapshot file.
-
-        All chunks must come from the same node, so use a client with a single endpoint.
-
-        Args:
-            meta: The metadata that `snapshot_take` returned.
-            offset: Offset into the file in bytes.
-
-        Returns:
-            The chunk, empty bytes at the end of the file, or None if a newer snapshot has replaced the file.
-        """
-        return self._send(operation.snapshot_chunk(meta, offset))
-
-    def digest(self) -> int:
-        """Have every node hash its state at the same log index. Return that index, for use with `digest_reports`."""
-        return self._send(build_request(DigestOp(), lambda result: result.entry_index))
-
-    def digest_reports(self, index: int = 0, endpoint: str | None = None) -> tuple[int, list[NodeDigest]]:
-        """Return the state hashes that one node has collected for a digest.
-
-        Args:
-            index: The log index that `digest` returned. 0 means the latest digest.
-            endpoint: The node to query, as `host:port`. Defaults to any node.
-
-        Returns:
-            The index, and one entry for each node that has reported its hash.
-        """
-        return self._send(operation.digest_reports(index), endpoint=endpoint)
-
-    def members(self) -> list[MemberStatus]:
-        """List the members of the cluster, as reported by the leader.
-
-        If the leader does not respond, another node reports its own view, in which the `match_index` of the other
-        members is None.
-        """
-        return self._send(build_request(MembersOp(), lambda result: list(result.members)))
-
-    def member_history(self) -> list[MemberChangeRecord]:
-        """List recent membership changes, oldest first, with the time, action, node and reason of each."""
-        return self._send(operation.member_history())
-
-    # ---------------------------------------------------------------- membership changes
-
-    def add_member(
-        self,
-        address: str,
-        *,
-        learner: bool = False,
-        replace: NodeName | None = None,
-        timeout_ms: int | None = None,
-        progress: Progress | None = None,
-    ) -> MemberChangeProgress:
-        """Add a node to the cluster, and wait until it has caught up and the change is complete.
-
-        Args:
-            address: Raft address of the new node, as `host:port`.
-            learner: Add the node as a learner instead of a voter.
-            replace: Raft address or node ID of a member that the new node replaces.
-            timeout_ms: How long to wait for the change, in milliseconds. Defaults to the client's timeout.
-            progress: Called repeatedly during the wait with a dict: `waiting` describes the current step, and `entries`
-                and `bytes` give the node's remaining lag, or are None.
-
-        Returns:
-            A dict with the member's `node_id` and `raft_addr`.
-
-        Raises:
-            Rejected: The call has changed nothing.
-            Uncertain: The change did not complete in time, or was rejected after it may have started. The cluster may
-                still complete it: call the method again to keep waiting.
-        """
-        op = operation.member_change_op("add", address, learner=learner, replace=replace)
-        return self._change_members(op, timeout_ms, progress)
-
-    def promote_member(
-        self, node: NodeName, *, timeout_ms: int | None = None, progress: Progress | None = None
-    ) -> MemberChangeProgress:
-        """Promote a learner, given by its Raft address or node ID, to a voter.
-
-        `timeout_ms`, `progress`, the result and the errors are as in `add_member`.
-        """
-        return self._change_members(operation.member_change_op("promote", node), timeout_ms, progress)
-
-    def demote_member(
-        self,
-        node: NodeName,
-        force: bool = False,
-        *,
-        timeout_ms: int | None = None,
-        progress: Progress | None = None,
-    ) -> MemberChangeProgress:
-        """Demote a voter, given by its Raft address or node ID, to a learner.
-
-        With `force`, demote it even if too few healthy voters would remain for a quorum. `timeout_ms`, `progress`, the
-        result and the errors are as in `add_member`.
-        """
-        return self._change_members(operation.member_change_op("demote", node, force=force), timeout_ms, progress)
-
-    def remove_member(
-        self,
-        node: NodeName,
-        force: bool = False,
-        *,
-        timeout_ms: int | None = None,
-        progress: Progress | None = None,
-    ) -> MemberChangeProgress:
-        """Permanently remove a member, given by its Raft address or node ID.
-
-        With `force`, remove it even if too few healthy voters would remain for a quorum. `timeout_ms`, `progress`, the
-        result and the errors are as in `add_member`.
-        """
-        return self._change_members(operation.member_change_op("remove", node, force=force), timeout_ms, progress)
-
-    def transfer_leadership(
-        self, node: NodeName | None = None, *, timeout_ms: int | None = None, progress: Progress | None = None
-    ) -> MemberChangeProgress:
-        """Transfer leadership to a voter, given by its Raft address or node ID.
-
-        Without `node`, the leader chooses its successor. `timeout_ms`, `progress`, the result and the errors are as in
-        `add_member`.
-        """
-        return self._change_members(operation.member_change_op("transfer", node), timeout_ms, progress)
-
-    def _change_members(
-        self, op: ChangeMembersOp, timeout_ms: int | None, progress: Progress | None
-    ) -> MemberChangeProgress:
-        timeout_ms = self._timeout_ms if timeout_ms is None else timeout_ms
-        deadline = now_ms() + timeout_ms
-        request = operation.change_members(op)
-        call = self._call(request, timeout_ms=min(timeout_ms, self._timeout_ms))
-        response = request.decode(call.fields)
-        change_may_have_started = call.has_other_unsettled_attempt
-
-        while not response["done"]:
-            if response["node_id"] != 0:
-                change_may_have_started = True
-            if progress is not None:
-                result = progress(response)
-                if isinstance(result, CoroutineType):
-                    finish_callback(self, result)
-
-            sleep_ms(min(operation.MEMBER_CHANGE_POLL_INTERVAL_MS, deadline - now_ms()))
-            remaining_ms = round(deadline - now_ms())
-            if remaining_ms <= 0:
-                raise operation.member_change_timeout_error(response, timeout_ms)
-
-            op = operation.next_member_change_op(op, response)
-            request = operation.change_members(op)
-            request_timeout_ms = min(remaining_ms, self._timeout_ms)
-            try:
-                call = self._call(request, timeout_ms=request_timeout_ms, cluster_id=call.cluster_id)
-            except (*RETRYABLE_ERRORS, NoConnection, ClusterIdMismatch) as error:
-                # The leader may change during the wait. A node that has started to join continues with the next leader.
-                if isinstance(error, Uncertain):
-                    change_may_have_started = True
-            except Rejected as error:
-                if not change_may_have_started:
-                    raise
-                raise uncertain_member_change_error(error) from None
-            else:
-                response = request.decode(call.fields)
-                if call.has_other_unsettled_attempt:
-                    change_may_have_started = True
-        return response
-
-    # ---------------------------------------------------------------- users
-
-    def users(self, name: str = "") -> dict[str, dict[str, Any]]:
-        """Return all users, or only the user `name`.
-
-        Admins can list all users, and any user can query itself by name. Other callers need read permission on the user
-        records, which exist only for users with access keys or paths.
-
-        Returns:
-            A dict by user name. Each user has `admin`, `read`, `write` and `keys` (the public key of each key owner).
-            `roles`, `has_password` and `snapshot` are present only for users that have them.
-        """
-        with suppress(PermissionDenied):
-            return self._send(operation.user_list(name))
-
-        records = self._list_records(RangeOp(prefix=USERS_PREFIX), consistency=None)
-        users = {record.key.removeprefix(USERS_PREFIX): JSON.decode(record.raw or b"{}") for record in records}
-        return {user_name: user for user_name, user in users.items() if name in ("", user_name)}
-
-    def create_user(self, name: str, password: str | bytes | None = None) -> None:
-        """Create a user without permissions.
-
-        Args:
-            name: The user name. Unlike `set_user`, this method accepts any name.
-            password: A password for the etcd port, 1 to 72 bytes long. The client sends only its hash.
-
-        Raises:
-            InvalidArgument: The user already exists.
-        """
-        self._send(run_in_thread(operation.password_request, UserCreateOp, name, password))
-
-    def set_password(self, name: str, password: str | bytes) -> None:
-        """Set a user's password (1 to 72 bytes), and invalidate the user's tokens.
-
-        Raises:
-            InvalidArgument: The user does not exist.
-        """
-        self._send(run_in_thread(operation.password_request, UserPasswordOp, name, password or b""))
-
-    def remove_password(self, name: str) -> None:
-        """Remove a user's password, and invalidate the user's tokens.
-
-        Raises:
-            InvalidArgument: The user does not exist.
-        """
-        self._send(operation.password_request(UserPasswordOp, name, None))
-
-    def grant_role(self, name: str, role: str) -> None:
-        """Grant a role to the user `name`. The role `root` makes the user an admin.
-
-        Raises:
-            InvalidArgument: The user or the role does not exist.
-        """
-        self._send(build_request_without_result(UserGrantRoleOp(name=name, role=role)))
-
-    def revoke_role(self, name: str, role: str) -> None:
-        """Revoke a role from the user `name`.
-
-        Raises:
-            InvalidArgument: The user does not have the role.
-        """
-        self._send(build_request_without_result(UserRevokeRoleOp(name=name, role=role)))
-
-    def set_user(
-        self, name: str, read: Paths = (), write: Paths = (), *, admin: bool = False, snapshot: bool = False
-    ) -> int:
-        """Create a user, or replace the paths and flags of an existing user, who keeps its access keys.
-
-        The path `/a` matches that key and all keys under `/a/`, `/a*` matches all keys that start with `/a`, and `*`
-        matches all keys.
-
-        Args:
-            name: The user name.
-            read: A path, or a sequence of paths, that the user may read.
-            write: A path, or a sequence of paths, that the user may read and write.
-            admin: Make the user an admin.
-            snapshot: Allow the user to save snapshots, which contain all keys, values and password hashes.
-
-        Returns:
-            The revision of the change.
-        """
-        return self._send(operation.user_set(name, read, write, admin, snapshot))
-
-    def remove_user(self, name: str) -> int:
-        """Remove a user and all its access keys. Return the number of removed users (0 or 1)."""
-        return self._send(build_request(UserRemoveOp(name=name), lambda result: result.removed_count))
-
-    def add_user_key(self, name: str, holder: str, public_key: str) -> int:
-        """Register an access key for a user, and return the revision of the change.
-
-        Args:
-            name: The user name.
-            holder: Name of the key owner, which identifies this access key among those of the user.
-            public_key: The public half of the access key, in Z85 encoding.
-        """
-        op = UserKeyAddOp(name=name, holder=holder, key=public_key)
-        return self._send(build_request(op, lambda result: result.mod_revision))
-
-    def remove_user_key(self, name: str, holder: str) -> int:
-        """Revoke the user's access key whose owner is `holder`. Return the number of removed access keys (0 or 1)."""
-        op = UserKeyRemoveOp(name=name, holder=holder)
-        return self._send(build_request(op, lambda result: result.removed_count))
-
-    # ---------------------------------------------------------------- roles
-
-    def roles(self, role: str = "") -> dict[str, list[dict[str, Any]]]:
-        """Return all roles, or only the given role. Admins can list all roles, and any user can query its own by name.
-
-        Returns:
-            The permissions of each role, by role name. A permission has `access`, `key` and `end`, in the form that
-            `grant_permission` accepts.
-        """
-        return self._send(operation.role_list(role))
-
-    def add_role(self, role: str) -> None:
-        """Create a role without permissions.
-
-        Raises:
-            InvalidArgument: The role already exists.
-        """
-        self._send(build_request_without_result(RoleAddOp(role=role)))
-
-    def remove_role(self, role: str) -> None:
-        """Remove a role, and revoke it from all users.
-
-        Raises:
-            InvalidArgument: The role does not exist.
-        """
-        self._send(build_request_without_result(RoleRemoveOp(role=role)))
-
-    def grant_permission(
-        self,
-        role: str,
-        access: str,
-        key: str | bytes,
-        end: str | bytes | None = None,
-        *,
-        prefix: bool = False,
-    ) -> None:
-        """Grant a role access to a key, prefix or range, replacing any permission it has for exactly the same keys.
-
-        Args:
-            role: The role name.
-            access: `"read"`, `"write"` or `"readwrite"`. As in etcd, `"write"` does not include read access.
-            key: The key, the prefix, or the first key of the range.
-            end: End of the range, exclusive. A single zero byte means no upper bound.
-            prefix: Treat `key` as a prefix. Mutually exclusive with `end`.
-
-        Raises:
-            InvalidArgument: The role does not exist, or the range is empty.
-        """
-        key, range_end = operation.permission_range(key, end, prefix)
-        self._send(build_request_without_result(RoleGrantOp(role=role, key=key, range_end=range_end, access=access)))
-
-    def revoke_permission(
-        self, role: str, key: str | bytes, end: str | bytes | None = None, *, prefix: bool = False
-    ) -> None:
-        """Revoke a permission from a role. `key`, `end` and `prefix` are as in `grant_permission`.
-
-        Raises:
-            InvalidArgument: The role has no permission for exactly these keys.
-        """
-        key, range_end = operation.permission_range(key, end, prefix)
-        self._send(build_request_without_result(RoleRevokeOp(role=role, key=key, range_end=range_end)))
-
-    # ---------------------------------------------------------------- quota
-
-    def quota(self, *, consistency: Consistency = None) -> QuotaStatus:
-        """Return the store's quota and its current size. `consistency` defaults to the client's level."""
-        return self._send(operation.quota(), consistency)
-
-    def largest_prefixes(self, limit: int = 10, *, consistency: Consistency = None) -> list[PrefixSize]:
-        """Return the `limit` prefixes that use most of the quota, largest first.
-
-        This reads the size of every key in small pages, so the result is approximate while keys change.
-        """
-        ranking = self._rank_prefixes(limit, consistency)
-        return ranking.result()
-
-    def _rank_prefixes(self, limit: int, consistency: Consistency) -> PrefixRanking:
-        ranking = PrefixRanking(limit)
-        request = operation.key_sizes("", 0)
-        while True:
-            page = self._send(request, consistency)
-            ranking.add(page.rows)
-            if page.next_start is None:
-                return ranking
-            request = operation.key_sizes(page.next_start, page.next_start_revision)
-
-    def set_quota(self, quota_bytes: int) -> QuotaStatus:
-        """Change the quota on all nodes.
-
-        A quota below the current size discards nothing. Writes that need space then fail with `NoSpace`, while reads
-        and deletes continue.
-
-        Args:
-            quota_bytes: The new quota, from 1 MiB to 1024 GiB.
-
-        Returns:
-            The new and the previous quota, and the size of the store at the change.
-
-        Raises:
-            InvalidArgument: The quota is out of range.
-        """
-        return self._send(operation.set_quota(quota_bytes))
-
-    # ---------------------------------------------------------------- copies of user records
-
-    def disable_user_copies(self) -> int:
-        """Stop copying user records to `/users/`, and delete the existing copies.
-
-        A cluster at feature level 10 has no copies, so the call changes nothing there.
-
-        Returns:
-            The number of deleted copies.
-        """
-        return self._send(build_request(UserCopiesOp(enabled=False), lambda result: result.changed_count))
-
-    # ---------------------------------------------------------------- authentication
-
-    def enable_auth(self) -> None:
-        """Enable authentication on the etcd port, which then requires a password or a client certificate.
-
-        Waits until every member has confirmed a feature level that supports authentication.
-
-        Raises:
-            InvalidArgument: The user `root` does not have the role `root`, or a node without a cluster key is reachable
-                from other hosts.
-            Timeout: A member has not confirmed the level. The message names the member.
-        """
-        self._send(build_request_without_result(AuthEnableOp()))
-
-    def disable_auth(self) -> None:
-        """Disable authentication on the etcd port.
-
-        A cluster with a cluster key still requires credentials from clients on other hosts.
-        """
-        self._send(build_request_without_result(AuthDisableOp()))
-
-    def auth_status(self) -> dict[str, Any]:
-        """Return the authentication status of the etcd port. Requires a quorum.
-
-        Returns:
-            A dict with `enabled`, and with `revision`, which counts changes to passwords and roles.
-        """
-        # A node reports its own state. The read makes it catch up, and the store stays with a node that has responded.
-        self._send(operation.empty_read(), LINEARIZABLE)
-        status = self.status()
-        return {"enabled": status.get("auth_enabled", False), "revision": status.get("auth_revision", 1)}
 
 
 def _report_write_results(

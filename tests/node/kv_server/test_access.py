@@ -322,7 +322,8 @@ def test_denial_message_names_missing_and_granted_permissions(node):
     assert denial_message(node, 1) == "user viewer may not write /topics/orders; it may read /topics"
     node.send_and_run("range", 2, "/topics", key=key)
     assert denial_message(node, 2) == (
-        "user viewer may read /topics and the keys below it, but the prefix /topics also matches /topics2: use /topics/"
+        "user viewer may read /topics and the keys below it, but the prefix /topics also matches /topics2: "
+        "use /topics/ for the keys below it; to follow only the key itself, pass exact=True"
     )
     node.send_and_run("range", 3, "", key=key)
     assert denial_message(node, 3) == "user viewer may not read all keys; it may read /topics"

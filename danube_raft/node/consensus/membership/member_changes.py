@@ -161,7 +161,7 @@ class MemberChanges(Collaborator):
         if core.role != "leader" or join.kind not in (VOTER, LEARNER) or not etcd_members.has_valid_attributes(join):
             return
 
-        member = Member(sender, join.kind, join.raft_addr, join.client_addr, join.key)
+        member = Member(sender, VOTER if join.kind == VOTER else LEARNER, join.raft_addr, join.client_addr, join.key)
         if existing_member is not None:
             self._update_member(core, existing_member, join, now)
             return

@@ -77,6 +77,7 @@ from danube_raft.wire.entry import (
     Configuration,
     Member,
     MemberChangeRecord,
+    MemberKind,
 )
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.status import MemberChangeProgress
@@ -203,7 +204,8 @@ class MemberRequests(Collaborator):
                 return build_progress(removal_record.node_id, removal_record.raft_addr, wait_reason)
             raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=node))
 
-        target_member_kind = {"promote": VOTER, "demote": LEARNER}.get(action)
+        kind_by_action: dict[str, MemberKind] = {"promote": VOTER, "demote": LEARNER}
+        target_member_kind = kind_by_action.get(action)
         if member.kind == target_member_kind:
             return build_progress(member.node_id, member.raft_addr, wait_reason)
         lag_entries = core.log.last_index - core.leadership.match_indexes.get(member.node_id, core.log.last_index)
@@ -305,7 +307,7 @@ class MemberRequests(Collaborator):
         new_node_info = self._validate_new_node(address, results.pop(address))
         self._check_seeds(new_node_info, results)
 
-        kind = LEARNER if op.learner else VOTER
+        kind: MemberKind = LEARNER if op.learner else VOTER
         new_member = Member(new_node_info.node_id, kind, new_node_info.raft_addr, new_node_info.client_addr)
         has_cluster = new_node_info.cluster_id == self._state.identity.cluster_id
         joins_on_its_own = has_cluster and self._state.boot.keys is None

@@ -60,6 +60,7 @@ from danube_raft.wire.permissions import RequiredPermission
 from danube_raft.wire.status import NodeDiagnostics
 from danube_raft.wire.user_operations import WhoamiResult
 
+SINGLE_KEY_ADVICE = "to follow only the key itself, pass exact=True"
 MAX_LISTED_PATHS = 5
 """Maximum number of a user's paths or roles that a permission error lists."""
 
@@ -385,13 +386,15 @@ def _format_denial(key_owner: UserCredential, user: User, op: str, missing_permi
         if key_range:
             target = f"the key range [{key_range[0]!r}, {key_range[1]!r})"
         roles = _format_paths(tuple(key_owner.permissions.roles))
-        return f"{subject} may not {permission} {target}; its roles are {roles}"
+        may_use_key = is_prefix and key_owner.permissions.find_missing((RequiredPermission(permission, key),)) is None
+        advice = f"; {SINGLE_KEY_ADVICE}" if may_use_key and key else ""
+        return f"{subject} may not {permission} {target}; its roles are {roles}{advice}"
 
     subtree = RequiredPermission(permission, key), RequiredPermission(permission, key + "/", is_prefix=True)
     if is_prefix and key_owner.permissions.find_missing(subtree) is None:
         return (
             f"{subject} may {permission} {key} and the keys below it, but the prefix {key} also matches {key}2: "
-            f"use {key}/"
+            f"use {key}/ for the keys below it; {SINGLE_KEY_ADVICE}"
         )
 
     if not is_prefix:

@@ -1,0 +1,100 @@
+"""Followers observe an election, and the leader publishes values."""
+
+import threading
+from contextlib import aclosing, closing
+
+import pytest
+
+from danube_raft import AsyncMetadataStore, MetadataStore, Watch, errors
+from tests.support.nodes.real_node import until
+
+
+def test_observer_gets_each_leader_each_value_and_each_vacancy(danube_store):
+    election = danube_store.election("/leader")
+    with closing(election.observe()) as leaders:
+        assert next(leaders) is None
+        first = election.campaign("b1").open()
+        second = danube_store.lease_grant(60_000)
+        assert not danube_store.try_lock("/leader", second, value="b2")
+        danube_store.try_lock("/leader", second, value="b2, waiting")
+        danube_store.put("/leader/notes", "data")
+        written = first.proclaim("b1, ready")
+        first.close()
+        danube_store.lease_revoke(second)
+
+        assert next(leaders).value == "b1"
+        proclaimed = next(leaders)
+        assert (proclaimed.value, proclaimed.mod_revision) == ("b1, ready", written.revision)
+        assert next(leaders).value == "b2, waiting"
+        assert next(leaders) is None
+
+
+async def test_async_observer_starts_with_current_leader(danube_node):
+    async with AsyncMetadataStore(danube_node.endpoint) as store:
+        election = store.election("/leader")
+        async with aclosing(election.observe()) as leaders:
+            async with election.campaign("b1") as leader:
+                assert await anext(leaders) == await election.leader()
+                await leader.proclaim({"port": 6650})
+                assert (await anext(leaders)).value == {"port": 6650}
+            assert await anext(leaders) is None
+            await store.aclose()
+            assert [leader async for leader in leaders] == []
+
+
+def test_observer_lists_again_after_compaction_and_outage(danube_store, monkeypatch):
+    election = danube_store.election("/leader")
+    changes, list_and_watch = Watch.changes, danube_store.list_and_watch
+
+    def fail_to_list(_prefix):
+        monkeypatch.setattr(danube_store, "list_and_watch", list_and_watch)
+        raise errors.NoLeader
+
+    def fall_behind(_watch):
+        monkeypatch.setattr(Watch, "changes", changes)
+        monkeypatch.setattr(danube_store, "list_and_watch", fail_to_list)
+        raise errors.Compacted
+
+    with election.campaign("b1") as leader, closing(election.observe()) as leaders:
+        assert next(leaders).value == "b1"
+        monkeypatch.setattr(Watch, "changes", fall_behind)
+        leader.proclaim("skipped")
+        leader.proclaim("latest")
+        assert next(leaders).value == "latest"
+
+
+def test_closing_client_ends_waiting_observer(danube_node):
+    seen = []
+    with MetadataStore(danube_node.endpoint) as store:
+        observer = threading.Thread(target=lambda: [*map(seen.append, store.election("/leader").observe())])
+        observer.start()
+        until(lambda: seen, "the first result")
+    observer.join(20)
+    assert not observer.is_alive()
+    assert seen == [None]
+
+
+def test_proclamation_keeps_token_and_lease(danube_store):
+    with danube_store.election("/leader").campaign("b1") as leader:
+        leader.proclaim(None)
+        record = danube_store.get(leader.key)
+        assert (record.value, record.create_revision, record.lease) == (None, leader.token, leader.id)
+
+
+def test_proclamation_is_fenced_even_if_the_client_has_not_noticed_the_loss(danube_store, monkeypatch):
+    with pytest.raises(errors.LeaseNotFound, match="not held yet"):
+        danube_store.election("/leader").campaign("b1").proclaim("early")
+
+    with closing(danube_store.election("/leader").campaign("b1").open()) as leader:
+        monkeypatch.setattr(leader._async_resource, "_mark_lost", lambda _: None)
+        danube_store.delete(leader.key)
+        with pytest.raises(errors.LeaseNotFound, match="nothing was written"):
+            leader.proclaim("late")
+        assert danube_store.keys("/leader/") == []
+
+
+def test_callback_can_proclaim(danube_store):
+    election = danube_store.election("/leader")
+    with election.campaign(0) as leader, danube_store.mirror("/in/", on_change=lambda e: leader.proclaim(len(e))):
+        danube_store.put("/in/a", 1)
+        until(lambda: election.leader().value == 1, "the proclamation")
