@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from danube_raft.errors import Uncertain
+from danube_raft import errors
 from tests.support.suite.doc_pages import ROOT, code_blocks
 
 CHECKPOINT = "/checkpoints/payments"
@@ -14,7 +14,7 @@ CHECKPOINT = "/checkpoints/payments"
 @pytest.fixture
 def consume(danube_store):
     (code,) = [block.code for block in code_blocks(ROOT / "docs/build/recipes.md") if "def consume" in block.code]
-    names = {"store": danube_store}
+    names = {"store": danube_store, "errors": errors}
     exec(code, names)
 
     def consume_until(condition):
@@ -43,6 +43,6 @@ def test_consumer_does_not_write_to_idle_store(danube_store, consume):
 
 def test_consumer_of_quiet_prefix_retries_failed_save(danube_store, consume, monkeypatch):
     danube_store.put("/busy", 1)
-    monkeypatch.setattr(danube_store, "put", put := Mock(side_effect=Uncertain("an outage")))
+    monkeypatch.setattr(danube_store, "put", put := Mock(side_effect=errors.Uncertain("an outage")))
     consume(lambda _: put.call_count == 2)
     assert put.call_count == 2

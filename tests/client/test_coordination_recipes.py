@@ -127,14 +127,16 @@ def test_readers_share_the_lock_but_do_not_overtake_a_writer(recipes, start):
     assert_holders_in_turn(clients, [1, 0], [0], [2], [3, 4], [4], [5])
 
 
-def test_barrier_keeps_participants_in_the_same_round(recipes, pool):
+def test_barrier_keeps_participants_in_the_same_round(danube_store, recipes, pool):
     steps = []
 
-    def run(_):
+    def run(participant):
         for number in range(4):
             steps.append(("arrive", number))
             with recipes.barrier(NAME, 4):
                 assert steps.count(("arrive", number)) == 4
+                for _ in range(5 * participant):
+                    danube_store.put("/work", participant)
                 steps.append(("work", number))
             assert steps.count(("work", number)) == 4
 
