@@ -52,6 +52,8 @@ impl Builder {
     }
 
     /// Reads the access key from a file. An empty path disables authentication and encryption.
+    ///
+    /// If a node rejects the access key, the client reads the file again.
     pub fn key_file(mut self, path: impl Into<PathBuf>) -> Builder {
         let path = path.into();
         self.key_source = if path.as_os_str().is_empty() {
@@ -71,7 +73,7 @@ impl Builder {
         if self.timeout.is_zero() {
             return Err(Error::invalid("the timeout must be positive"));
         }
-        let keyring = Keyring::new(self.key_source)?;
+        let keyring = Keyring::new(&self.key_source)?;
         let endpoints = Endpoints::parse(&self.endpoints)?;
         let dispatcher = Dispatcher::new(endpoints, keyring, self.timeout);
         let read_options = ReadOptions {

@@ -9,6 +9,9 @@
 //! then, and the client opens a replacement. Once that has completed its handshake, the first connection is *mute*, and
 //! the client stops using it. A frozen node completes no handshake, so requests to it time out as usual. The Python
 //! client's rule is in `link.py`.
+//!
+//! A node keeps a connection open after its access key was removed, and rejects its requests. If the key file has a new
+//! key by then, those requests are retried on a new connection.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
@@ -25,9 +28,10 @@ use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::{timeout, Instant};
 
 use crate::batching::Batching;
+use crate::error::{ACCESS_KEY_REPLACED, UNAUTHENTICATED};
 use crate::inbox::Sender;
 use crate::io_thread::IoThread;
-use crate::key::Keyring;
+use crate::key::{Keyring, UserKey};
 use crate::mutex::lock_mutex;
 use crate::pacing::jitter;
 use crate::tcp_state;
@@ -170,6 +174,11 @@ pub(crate) struct Connection {
 
 #[derive(Debug, Default)]
 struct Progress {
+    /// The connection's access key, and the source that errors name.
+    key: Option<UserKey>,
+    key_source: String,
+    /// Whether the node has rejected the access key, and the client has another.
+    is_key_replaced: AtomicBool,
     has_resolved: AtomicBool,
     /// The socket's file descriptor, once the handshake has completed.
     descriptor: OnceLock<i32>,
@@ -213,10 +222,15 @@ impl Connection {
         io_thread: IoThread,
     ) -> Connection {
         let (queue, messages) = unbounded_channel();
+        let (key, key_source) = keyring.key_for_endpoint(&endpoint);
         let connection = Connection {
             queue,
             opened_at: Instant::now(),
-            progress: Arc::default(),
+            progress: Arc::new(Progress {
+                key,
+                key_source,
+                ..Progress::default()
+            }),
         };
         let progress = connection.progress.clone();
         tokio::spawn(async move {
@@ -233,6 +247,16 @@ impl Connection {
 
     pub fn is_closed(&self) -> bool {
         self.queue.is_closed()
+    }
+
+    pub fn is_key_replaced(&self) -> bool {
+        self.progress.is_key_replaced.load(Ordering::Relaxed)
+    }
+
+    /// Whether the nodes deduplicate writes between the two connections. Each key owner has its own sessions.
+    pub fn shares_session_with(&self, other: &Connection) -> bool {
+        let secret = |connection: &Connection| connection.progress.key.as_ref().map(|key| key.secret);
+        secret(self) == secret(other)
     }
 
     pub fn is_connected(&self) -> bool {
@@ -321,7 +345,7 @@ async fn run_connection(
             );
             tokio::select! {
                 failure = sending => failure,
-                failure = receive_all(reader, &pending_requests, progress) => failure,
+                failure = receive_all(reader, &keyring, &pending_requests, progress) => failure,
             }
         }
         Err(failure) => failure,
@@ -362,19 +386,16 @@ async fn connect(
     progress.has_resolved.store(true, Ordering::Relaxed);
 
     handshake_timeout.back_off().await;
-    let (key, key_source) = keyring.key_for_endpoint(endpoint);
     let timeout_failure = || Failure::Lost(format!("timed out connecting to {endpoint}"));
     let connect_attempts: Vec<_> = addresses
         .map(|address| {
-            let key = key.as_ref();
-            let key_source = &*key_source;
             Box::pin(async move {
                 let stream = timeout(TCP_CONNECT_TIMEOUT, TcpStream::connect(address))
                     .await
                     .map_err(|_| timeout_failure())?
                     .inspect_err(|error| log_descriptor_shortage(endpoint, error))?;
                 configure_socket(&stream)?;
-                let handshake = perform_handshake(stream, key, key_source);
+                let handshake = perform_handshake(stream, progress.key.as_ref(), &progress.key_source);
                 handshake_timeout.run(handshake).await.ok_or_else(timeout_failure)?
             })
         })
@@ -390,7 +411,7 @@ async fn connect(
     let Failure::AuthFailed(cause) = failure else {
         return Err(failure);
     };
-    if let Some(key) = key {
+    if let Some(key) = progress.key.clone() {
         // Reading the key file may block, and other clients share this thread.
         let keyring = keyring.clone();
         let name = endpoint.clone();
@@ -539,7 +560,26 @@ async fn send_all(
     }
 }
 
-async fn receive_all(mut reader: Reader, pending_requests: &Mutex<PendingRequests>, progress: &Progress) -> Failure {
+/// Reloads the key file after a node has rejected the connection's access key, and notes whether it has a new one.
+async fn reload_key(keyring: &Arc<Keyring>, progress: &Progress) {
+    let Some(key) = &progress.key else {
+        return;
+    };
+    if !keyring.has_replaced(key) {
+        let keyring = keyring.clone();
+        let _ = spawn_blocking(move || keyring.reload()).await;
+    }
+    progress
+        .is_key_replaced
+        .fetch_or(keyring.has_replaced(key), Ordering::Relaxed);
+}
+
+async fn receive_all(
+    mut reader: Reader,
+    keyring: &Arc<Keyring>,
+    pending_requests: &Mutex<PendingRequests>,
+    progress: &Progress,
+) -> Failure {
     let mut bytes_since_yield = 0;
     loop {
         let frame = match reader.receive().await {
@@ -549,11 +589,25 @@ async fn receive_all(mut reader: Reader, pending_requests: &Mutex<PendingRequest
         progress.record_response();
 
         let mut undecoded_bytes = &*frame;
+        let mut has_reloaded_key = false;
         while !undecoded_bytes.is_empty() {
-            match Response::decode(&mut undecoded_bytes) {
-                Ok(response) => lock_mutex(pending_requests).deliver(response),
-                Err(_) => return Failure::Lost("the peer is not a danube-raft node".to_owned()),
+            let Ok(mut response) = Response::decode(&mut undecoded_bytes) else {
+                return Failure::Lost("the peer is not a danube-raft node".to_owned());
+            };
+            if let Some(error) = response
+                .result
+                .as_mut()
+                .err()
+                .filter(|error| error.status == UNAUTHENTICATED)
+            {
+                if !std::mem::replace(&mut has_reloaded_key, true) {
+                    reload_key(keyring, progress).await;
+                }
+                if progress.is_key_replaced.load(Ordering::Relaxed) {
+                    error.status = ACCESS_KEY_REPLACED;
+                }
             }
+            lock_mutex(pending_requests).deliver(response);
         }
 
         // Decoding a megabyte of events takes milliseconds, and the next frame may be ready. Let other tasks run.
@@ -572,7 +626,7 @@ pub(crate) mod tests {
     use crate::key::KeySource;
     use crate::wire::zmtp::tests::{accept, listen, with_timeout, WAIT_LIMIT};
 
-    pub fn open(endpoint: &str, key_source: KeySource) -> Connection {
+    pub fn open(endpoint: &str, key_source: &KeySource) -> Connection {
         let keyring = Arc::new(Keyring::new(key_source).unwrap());
         let (handshake_timeout, io_thread) = (HandshakeTimeout::default(), IoThread::default());
         Connection::open(endpoint.into(), keyring, handshake_timeout, Arc::default(), io_thread)
@@ -638,7 +692,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn lost_connection_notifies_all_pending_requests() {
         let (listener, endpoint) = listen().await;
-        let connection = open(&endpoint, KeySource::Nothing);
+        let connection = open(&endpoint, &KeySource::Nothing);
         let mut inbox = Inbox::new();
         // More data than the kernel buffers for a node that does not read.
         let ids = 1..=20;
@@ -662,7 +716,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn message_withdrawn_from_the_send_queue_is_not_sent() {
         let (listener, endpoint) = listen().await;
-        let connection = open(&endpoint, KeySource::Nothing);
+        let connection = open(&endpoint, &KeySource::Nothing);
         let mut inbox = Inbox::new();
         let withdrawn_message = message(1, 10, &inbox);
         assert!(withdrawn_message.send_token.claim());
@@ -675,7 +729,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn connection_closes_when_its_last_handle_is_dropped() {
         let (listener, endpoint) = listen().await;
-        let connection = open(&endpoint, KeySource::Nothing);
+        let connection = open(&endpoint, &KeySource::Nothing);
         let (_writer, mut reader) = accept(&listener).await;
         drop(connection);
         assert!(with_timeout(reader.receive()).await.is_err());
@@ -697,7 +751,7 @@ pub(crate) mod tests {
     async fn unresolvable_host_name_is_reported() {
         // The name is syntactically invalid, so no DNS query is sent.
         let mut inbox = Inbox::new();
-        assert!(open("a..b:7750", KeySource::Nothing).send(message(1, 1, &inbox)));
+        assert!(open("a..b:7750", &KeySource::Nothing).send(message(1, 1, &inbox)));
         match next(&mut inbox).await {
             Notification::Lost(1, Failure::Lost(cause)) if cause.starts_with("cannot resolve \"a..b\"") => {}
             other => panic!("{other:?}"),
@@ -711,7 +765,7 @@ pub(crate) mod tests {
         let owner_runtime = builder.enable_all().build().unwrap();
         let (connection, _listener) = owner_runtime.block_on(async {
             let (listener, endpoint) = listen().await;
-            (open(&endpoint, KeySource::Nothing), listener)
+            (open(&endpoint, &KeySource::Nothing), listener)
         });
         assert!(!connection.is_closed());
         drop(owner_runtime);

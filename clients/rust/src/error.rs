@@ -129,6 +129,8 @@ pub(crate) struct ErrorResponse {
     pub details: Value,
 }
 
+/// Takes the place of `UNAUTHENTICATED` if the client has another access key by now. No error of a node has status 0.
+pub(crate) const ACCESS_KEY_REPLACED: u64 = 0;
 pub(crate) const REQUEST_TOO_LARGE: u64 = 4;
 pub(crate) const TOO_MANY_OPERATIONS: u64 = 5;
 pub(crate) const FUTURE_REVISION: u64 = 8;
@@ -137,6 +139,7 @@ pub(crate) const OVERLOADED: u64 = 13;
 const TIMEOUT: u64 = 14;
 /// The cluster ID in the request differs from the node's.
 pub(crate) const CLUSTER_ID_MISMATCH: u64 = 18;
+pub(crate) const UNAUTHENTICATED: u64 = 20;
 /// The nodes have discarded the cached result of this write.
 pub(crate) const STALE_SERIAL: u64 = 101;
 const UNCERTAIN_STATUS_MIN: u64 = 100;
@@ -160,7 +163,8 @@ impl ErrorResponse {
 
     /// Whether a retry may succeed, on another node or later on this node.
     pub fn is_transient(&self) -> bool {
-        matches!(self.status, 11..=14) || (UNCERTAIN_STATUS_MIN..FATAL_STATUS_MIN).contains(&self.status)
+        matches!(self.status, ACCESS_KEY_REPLACED | 11..=14)
+            || (UNCERTAIN_STATUS_MIN..FATAL_STATUS_MIN).contains(&self.status)
     }
 
     /// Whether the node has more work than it can complete in time.
@@ -192,7 +196,7 @@ impl ErrorResponse {
             17 => Reason::MemberExists,
             18 => Reason::ClusterIdMismatch,
             19 => Reason::PermissionDenied,
-            20 => Reason::Unauthenticated,
+            UNAUTHENTICATED | ACCESS_KEY_REPLACED => Reason::Unauthenticated,
             21 => Reason::NoSpace,
             22 => Reason::ProtocolVersion,
             25 => Reason::MembersChanging,

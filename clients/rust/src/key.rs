@@ -63,28 +63,23 @@ impl fmt::Debug for Secret {
 pub(crate) struct LoadedKeys {
     pub access_keys: Vec<UserKey>,
     pub source: String,
+    /// The file that they came from, if any.
+    path: Option<PathBuf>,
 }
 
 /// A client's access keys, and the one to try next for each endpoint.
 ///
 /// During a cluster key rotation, a key file has two lines, and each node authenticates with one of them. When a node
-/// rejects an access key, the client reloads the file, so a running application needs no restart. The client never
-/// switches to another user's access key: sessions are per user, so a retried write could be applied twice.
+/// rejects an access key, the client reloads the file, so neither that rotation nor a new access key needs a restart.
 #[derive(Debug)]
 pub(crate) struct Keyring {
-    source: KeySource,
     state: Mutex<(LoadedKeys, HashMap<Arc<str>, UserKey>)>,
 }
 
 impl Keyring {
-    pub fn new(source: KeySource) -> Result<Keyring> {
-        let mut keys = source.load()?;
-        if let Some(user_secret) = keys.access_keys.first().map(|key| key.secret) {
-            keys.access_keys.retain(|key| key.secret == user_secret);
-        }
+    pub fn new(source: &KeySource) -> Result<Keyring> {
         Ok(Keyring {
-            source,
-            state: Mutex::new((keys, HashMap::new())),
+            state: Mutex::new((source.load()?, HashMap::new())),
         })
     }
 
@@ -98,17 +93,26 @@ impl Keyring {
 
     /// Records that the endpoint rejected this access key: reloads the keys and selects the next one.
     pub fn record_rejection(&self, endpoint: &Arc<str>, key: &UserKey) {
-        let mut user_keys = self.source.load().unwrap_or_default().access_keys;
-        user_keys.retain(|other| other.secret == key.secret);
-
+        self.reload();
         let (LoadedKeys { access_keys, .. }, next_key_by_endpoint) = &mut *lock_mutex(&self.state);
-        if !user_keys.is_empty() {
-            *access_keys = user_keys;
-        }
-
         let index = access_keys.iter().position(|candidate| candidate == key);
         let next_index = index.map_or(0, |index| (index + 1) % access_keys.len());
         next_key_by_endpoint.insert(endpoint.clone(), access_keys[next_index].clone());
+    }
+
+    /// Reads the key file again, which may block. The keys stay as they are if it is missing or malformed.
+    pub fn reload(&self) {
+        let path = lock_mutex(&self.state).0.path.clone();
+        if let Some(Ok(new_keys)) = path.as_deref().map(read_key_file) {
+            let (keys, next_key_by_endpoint) = &mut *lock_mutex(&self.state);
+            next_key_by_endpoint.retain(|_, key| new_keys.access_keys.contains(key));
+            *keys = new_keys;
+        }
+    }
+
+    /// Whether new connections use the key of another owner than this one.
+    pub fn has_replaced(&self, key: &UserKey) -> bool {
+        lock_mutex(&self.state).0.access_keys[0].secret != key.secret
     }
 }
 
@@ -192,13 +196,15 @@ fn read_key_file(path: &Path) -> Result<LoadedKeys> {
     }
 
     let contents = std::fs::read(path).map_err(read_error)?;
-    parse_keys(&String::from_utf8_lossy(&contents), &display_path.to_string())
+    let mut keys = parse_keys(&String::from_utf8_lossy(&contents), &display_path.to_string())?;
+    keys.path = Some(path.to_owned());
+    Ok(keys)
 }
 
-/// Parses the contents of a key file. The preferred access key comes first.
+/// Parses the contents of a key file. The preferred access key comes first, and keys of other owners are ignored.
 fn parse_keys(text: &str, source: &str) -> Result<LoadedKeys> {
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
-    let access_keys: Vec<UserKey> = lines
+    let mut access_keys: Vec<UserKey> = lines
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
         .map(|line| parse_line(line, source))
         .collect::<Result<_>>()?;
@@ -206,9 +212,12 @@ fn parse_keys(text: &str, source: &str) -> Result<LoadedKeys> {
         let message = format!("{source} must contain one access key, or two during a cluster key rotation");
         return Err(Error::invalid(message));
     }
+    let secret = access_keys[0].secret;
+    access_keys.retain(|key| key.secret == secret);
     Ok(LoadedKeys {
         access_keys,
         source: source.to_owned(),
+        path: None,
     })
 }
 
@@ -278,7 +287,7 @@ mod tests {
         let path = directory.path().join("user.key");
         write(&path, ACCESS_KEY_LINE);
         let (listener, endpoint) = listen().await;
-        let _connection = crate::connection::tests::open(&endpoint, KeySource::File(path.clone()));
+        let _connection = crate::connection::tests::open(&endpoint, &KeySource::File(path.clone()));
         std::fs::remove_file(&path).unwrap();
         let status = Command::new("mkfifo").arg("-m600").arg(&path).status();
         assert!(status.unwrap().success());
@@ -375,12 +384,12 @@ mod tests {
     }
 
     #[test]
-    fn rejected_access_key_reloads_the_key_file_for_the_same_user() {
+    fn rejected_access_key_reloads_the_key_file() {
         let directory = TempDir::new().unwrap();
         let path = directory.path().join("key");
         let endpoint = Arc::from("a:1");
         write(&path, &[key_line(1, 5), key_line(1, 6)].join("\n"));
-        let keyring = Keyring::new(KeySource::File(path.clone())).unwrap();
+        let keyring = Keyring::new(&KeySource::File(path.clone())).unwrap();
         let reject_key = || {
             let key = keyring.key_for_endpoint("a:1").0.unwrap();
             keyring.record_rejection(&endpoint, &key);
@@ -389,11 +398,11 @@ mod tests {
         };
         write(&path, &[key_line(1, 5), key_line(2, 5)].join("\n"));
         assert_eq!([reject_key(), reject_key()], [(2, 5), (1, 5)]);
-        write(&path, &key_line(3, 6));
+        write(&path, &key_line(3, 6)[..40]);
         assert_eq!(
             [reject_key(), reject_key()],
             [(2, 5), (1, 5)],
-            "the file has another user's key now"
+            "the file is half written"
         );
         std::fs::remove_file(&path).unwrap();
         assert_eq!([reject_key(), reject_key()], [(2, 5), (1, 5)]);
@@ -402,14 +411,17 @@ mod tests {
             1,
             "each endpoint has its own next key"
         );
+        write(&path, &key_line(3, 6));
+        keyring.record_rejection(&Arc::from("b:1"), &keyring.key_for_endpoint("b:1").0.unwrap());
+        assert_eq!(keyring.key_for_endpoint("a:1").0.unwrap().secret[0], 6);
     }
 
     #[test]
-    fn keyring_never_switches_to_another_users_key() {
+    fn keyring_ignores_a_second_line_of_another_owner() {
         let directory = TempDir::new().unwrap();
         let path = directory.path().join("key");
         write(&path, &[key_line(1, 5), key_line(1, 6)].join("\n"));
-        let keyring = Keyring::new(KeySource::File(path.clone())).unwrap();
+        let keyring = Keyring::new(&KeySource::File(path.clone())).unwrap();
         std::fs::remove_file(&path).unwrap();
         let key = keyring.key_for_endpoint("a:1").0.unwrap();
         keyring.record_rejection(&Arc::from("a:1"), &key);

@@ -705,6 +705,17 @@ impl<'a> Call<'a> {
         rejection
     }
 
+    /// Fails if a write cannot be retried with a new access key, because it could then be applied twice.
+    pub fn check_session_change(&self) -> Result<()> {
+        if !self.history.may_be_applied() {
+            return Ok(());
+        }
+        let op = self.request.op;
+        Err(Error::Uncertain(format!(
+            "no response to {op} before the access key was replaced; it may have been applied"
+        )))
+    }
+
     /// Fails if the client uses another cluster than `cluster_id`. An ID of 0 is unknown, and matches every cluster.
     fn check_cluster_id(&self, cluster_id: u64) -> Result<()> {
         let current_id = self.session.cluster_id();

@@ -142,6 +142,9 @@ impl<'a, 'call> CallDriver<'a, 'call> {
         self.failed_bypasses.remove(&attempt.endpoint);
         let endpoint = attempt.endpoint.clone();
         let connection = pool.select_connection(&endpoint, self.lane);
+        if self.would_change_session(&connection) {
+            self.call.check_session_change()?;
+        }
         pool.prepare_replacement(&endpoint, &connection, now);
         self.queued_attempt = Some(self.enqueue(attempt, &connection));
 
@@ -150,6 +153,12 @@ impl<'a, 'call> CallDriver<'a, 'call> {
             self.other_connections.push(previous_connection);
         }
         Ok(())
+    }
+
+    /// Whether the nodes would not recognize a write on this connection as a duplicate of the current attempt.
+    fn would_change_session(&self, connection: &Connection) -> bool {
+        let is_other_session = |(_, current): &(_, Connection)| !current.shares_session_with(connection);
+        self.call.traits.is_write && self.connection.as_ref().is_some_and(is_other_session)
     }
 
     /// Without DNS or a free descriptor, only the existing connections work. Where a second connection has failed
@@ -172,6 +181,10 @@ impl<'a, 'call> CallDriver<'a, 'call> {
         };
         let lane = self.dispatcher.select_lane(self.call.traits);
         let connection = self.dispatcher.pool.select_connection(&hedge.endpoint, lane);
+        if self.would_change_session(&connection) {
+            self.call.on_hedge_withdrawn(hedge.id);
+            return Ok(());
+        }
         self.queued_hedges.push(self.enqueue(hedge, &connection));
         self.other_connections.push(connection);
         Ok(())

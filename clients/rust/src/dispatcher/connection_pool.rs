@@ -1,9 +1,9 @@
 //! The connections of a client, by endpoint and lane.
 //!
-//! A connection is opened on first use, and leaves the pool when it is closed, may be dead or is mute (see
-//! `connection`). Leaving the pool does not close it, because its requests and watches may still get responses. A write
-//! on the next connection could overtake the writes on the old one, so the pool resets the endpoint's write order when
-//! it retires or replaces a main connection.
+//! A connection is opened on first use, and leaves the pool when it is closed, may be dead, is mute or has a replaced
+//! access key (see `connection`). Leaving the pool does not close it, because its requests and watches may still get
+//! responses. A write on the next connection could overtake the writes on the old one, so the pool resets the endpoint's
+//! write order when it retires or replaces a main connection.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -80,7 +80,7 @@ impl ConnectionPool {
     pub(super) fn select_connection(&self, endpoint: &Arc<str>, lane: Lane) -> Connection {
         let mut pool = lock_mutex(&self.connections);
         pool.retain(|_, connections| {
-            connections.retain(|(_, connection)| !connection.is_closed());
+            connections.retain(|(_, connection)| !connection.is_closed() && !connection.is_key_replaced());
             !connections.is_empty()
         });
 

@@ -17,7 +17,7 @@ use crate::wire::zmtp::tests::{accept, listen, with_timeout, WAIT_LIMIT};
 
 fn dispatcher(names: &[&str], timeout: Duration) -> Arc<Dispatcher> {
     let endpoints = Endpoints::parse(&names.join(",")).unwrap();
-    let keyring = Keyring::new(KeySource::Nothing).unwrap();
+    let keyring = Keyring::new(&KeySource::Nothing).unwrap();
     Arc::new(Dispatcher::new(endpoints, keyring, timeout))
 }
 
