@@ -16,6 +16,7 @@
 //! - [`Client::watch`] streams changes in order, without gaps or duplicates, and survives node failures.
 //! - [`Client::mirror`] keeps a live copy of a prefix in memory, so reads need no network round trip.
 //! - [`Client::lease`] and [`Client::lock`] return leases and locks that a background task renews.
+//!   [`Client::observe`] follows the leader of an election.
 //! - [`Error`] distinguishes requests that were definitely not applied from those with an uncertain outcome.
 //!
 //! # Runtime and logging
@@ -67,7 +68,7 @@ mod write_order;
 pub use client::{Builder, Client, Get, Pages, Put, Range};
 pub use consistency::Consistency;
 pub use error::{Error, Reason, Result};
-pub use lease::{Lease, Lock, LockRequest};
+pub use lease::{Lease, Lock, LockRequest, Observer};
 pub use members::{Member, Status};
 pub use mirror::{Mirror, MirrorRequest};
 pub use record::{Event, Kind, LeaseInfo, Listing, PutResult, Record, SwapResult};
@@ -116,7 +117,7 @@ mod tests {
     #[test]
     fn public_types_and_futures_are_thread_safe() {
         assert_send_sync::<(Client, Builder, Error, Transaction)>();
-        assert_send_sync::<(Watch, Mirror, Lease, Lock)>();
+        assert_send_sync::<(Watch, Mirror, Lease, Lock, Observer)>();
         let _ = |store: &Client, mut mirror: Mirror, lease: Lease, lock: Lock, mut watch: Watch| {
             assert_send_future(store.get("/a"));
             assert_send_future(store.put("/a", ""));
@@ -128,6 +129,7 @@ mod tests {
             assert_send_future(store.mirror("/a"));
             assert_send_future(store.lease(Duration::MAX));
             assert_send_future(store.lock("/a"));
+            assert_send_future(store.observe("/a"));
             assert_send_future(store.members());
             assert_send_future(store.add_member("", Duration::MAX));
             assert_send_future(watch.next());
@@ -136,6 +138,8 @@ mod tests {
             assert_send_future(lease.hold(async {}));
             assert_send_future(lease.release());
             assert_send_future(lock.lost());
+            assert_send_future(lock.hold(async {}));
+            assert_send_future(lock.release());
         };
     }
 }

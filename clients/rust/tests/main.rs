@@ -18,6 +18,7 @@ mod danube_rebalance;
 mod danube_support;
 #[cfg(feature = "danube")]
 mod danube_writes;
+mod election;
 mod examples;
 mod faults;
 mod lease;

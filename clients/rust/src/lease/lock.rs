@@ -1,17 +1,20 @@
 //! Distributed locks. Each waiter has a lease and a key under the lock's name, and the oldest key holds the lock.
 //!
 //! A waiter runs on the client's I/O thread. It keeps its queue position for as long as its lease lives, and queues
-//! again with a new lease otherwise. The holder watches its key, because an operator can delete the key.
+//! again with a new lease otherwise, unless the lease is the application's (see `lock_key`). The holder watches its key,
+//! because an operator can delete the key.
 
+use std::fmt;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{sleep, Instant};
+use tokio::time::{sleep, timeout_at, Instant};
 
+use super::lock_key::{KeyGuard, LockKey};
 use super::{Lease, SharedLease, RETRY_BACKOFF_MIN};
-use crate::client::{milliseconds, Client};
+use crate::client::Client;
 use crate::error::{Error, Reason, Result};
 use crate::record::{Kind, Record};
 use crate::state::{deadline_after, State};
@@ -38,7 +41,8 @@ impl Client {
     pub fn lock<'a>(&'a self, name: &'a str) -> LockRequest<'a> {
         let options = LockOptions {
             name: name.to_owned(),
-            ttl: DEFAULT_TTL,
+            ttl: None,
+            lease: None,
             max_wait: None,
             value: Vec::new(),
         };
@@ -59,10 +63,15 @@ impl Client {
             .range(&format!("{name}/"))
             .consistency(crate::Consistency::Linearizable)
             .await?;
-        match find_holder(name, waiters.records.iter()) {
-            Some(holder) if is_ordinary_key(holder) => Err(ordinary_key_error(name, &holder.key)),
-            holder => Ok(holder.cloned()),
-        }
+        find_valid_holder(name, waiters.records.iter())
+    }
+}
+
+/// Like `find_holder`, but fails if that is an ordinary key.
+pub(super) fn find_valid_holder<'a>(name: &str, records: impl Iterator<Item = &'a Record>) -> Result<Option<Record>> {
+    match find_holder(name, records) {
+        Some(holder) if is_ordinary_key(holder) => Err(ordinary_key_error(name, &holder.key)),
+        holder => Ok(holder.cloned()),
     }
 }
 
@@ -121,7 +130,9 @@ pub struct LockRequest<'a> {
 #[derive(Clone, Debug)]
 struct LockOptions {
     name: String,
-    ttl: Duration,
+    ttl: Option<Duration>,
+    /// The application's lease. Without it, the lock has a lease of its own.
+    lease: Option<Arc<SharedLease>>,
     max_wait: Option<Duration>,
     value: Vec<u8>,
 }
@@ -129,7 +140,20 @@ struct LockOptions {
 impl<'a> LockRequest<'a> {
     /// Sets the TTL of the lock's lease: how long other clients wait if this process crashes. The default is 30 s.
     pub fn ttl(mut self, ttl: Duration) -> LockRequest<'a> {
-        self.options.ttl = ttl;
+        self.options.ttl = Some(ttl);
+        self
+    }
+
+    /// Puts the lock on an existing lease of this client, so that it is lost together with the lease's other keys.
+    ///
+    /// Releasing or dropping the lock, or giving up the wait, removes only the lock's key, and leaves the lease open.
+    /// The lock is not reentrant: a second request with this name and lease waits until the first lock is released or
+    /// dropped, even if it was lost.
+    ///
+    /// The request returns [`Reason::LeaseNotFound`] if the lease is lost, or the key is deleted, while it waits. It
+    /// returns [`Reason::InvalidArgument`] if it also has a [`LockRequest::ttl`], or the lease is another client's.
+    pub fn lease(mut self, lease: &Lease) -> LockRequest<'a> {
+        self.options.lease = Some(lease.shared.clone());
         self
     }
 
@@ -151,20 +175,46 @@ impl<'a> LockRequest<'a> {
 impl LockOptions {
     async fn acquire(self, client: Client) -> Result<Lock> {
         let deadline = self.max_wait.map(deadline_after);
-        let mut lease = client.lease(self.ttl).await?;
+        match &self.lease {
+            Some(lease) => self.acquire_on_lease(&client, lease, deadline).await,
+            None => self.acquire_on_own_lease(&client, deadline).await,
+        }
+    }
+
+    async fn acquire_on_lease(
+        &self,
+        client: &Client,
+        lease: &Arc<SharedLease>,
+        deadline: Option<Instant>,
+    ) -> Result<Lock> {
+        let name = &self.name;
+        if self.ttl.is_some() {
+            return Err(Error::invalid(format!(
+                "lock {name} cannot have both a lease and a TTL"
+            )));
+        }
+        if !Arc::ptr_eq(&client.0, &lease.client.0) {
+            let message = format!("lock {name} cannot use another client's lease; use the client that granted it");
+            return Err(Error::invalid(message));
+        }
+
+        let key = LockKey::new(lease.clone(), name, &self.value);
+        let turn_deadline = deadline.unwrap_or_else(|| deadline_after(Duration::MAX));
+        let Ok(guard) = lease.hold(timeout_at(turn_deadline, key.take_turn())).await? else {
+            return Err(self.timeout_error(": another lock with this name is open on the same lease"));
+        };
+        let token = self.wait_in_queue(client, &key, deadline).await?;
+        Ok(Lock::new(key, token, Guard::Key(guard)))
+    }
+
+    async fn acquire_on_own_lease(&self, client: &Client, deadline: Option<Instant>) -> Result<Lock> {
+        let ttl = self.ttl.unwrap_or(DEFAULT_TTL);
+        let mut lease = client.lease(ttl).await?;
         let mut backoff = RETRY_BACKOFF_MIN;
         loop {
-            match self.wait_in_queue(&client, &lease, deadline).await {
-                Ok(token) => {
-                    let lock = Lock {
-                        lease,
-                        name: self.name,
-                        token,
-                    };
-                    let shared = lock.lease.shared.clone();
-                    tokio::spawn(watch_lock_key(shared, lock.key(), token, lock.lease.id()));
-                    return Ok(lock);
-                }
+            let key = LockKey::new(lease.shared.clone(), &self.name, &self.value);
+            match self.wait_in_queue(client, &key, deadline).await {
+                Ok(token) => return Ok(Lock::new(key, token, Guard::Lease(lease))),
                 Err(error) if error.reason() != Some(Reason::LeaseNotFound) => return Err(error),
                 Err(_) => {}
             }
@@ -173,7 +223,7 @@ impl LockOptions {
             lease = loop {
                 sleep(backoff).await;
                 backoff = MAX_RETRY_BACKOFF.min(2 * backoff);
-                match client.lease(self.ttl).await {
+                match client.lease(ttl).await {
                     Ok(new_lease) => break new_lease,
                     Err(error) => {
                         let has_time_left = deadline.is_none_or(|deadline| Instant::now() < deadline);
@@ -187,31 +237,17 @@ impl LockOptions {
         }
     }
 
-    /// Waits for the lock with this lease, and returns the fencing token.
-    async fn wait_in_queue(&self, client: &Client, lease: &Lease, deadline: Option<Instant>) -> Result<u64> {
+    /// Waits for the lock with this key, and returns the fencing token.
+    async fn wait_in_queue(&self, client: &Client, key: &LockKey, deadline: Option<Instant>) -> Result<u64> {
         let mut backoff = RETRY_BACKOFF_MIN;
         loop {
             let remaining_time = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
             let is_last_poll = remaining_time == Some(Duration::ZERO);
             let poll_time = MAX_LONG_POLL_TIME.min(remaining_time.unwrap_or(MAX_LONG_POLL_TIME));
-            let poll_time_ms = milliseconds(poll_time).unwrap_or(0);
-            let arguments = vec![
-                self.name.as_str().into(),
-                lease.id().into(),
-                poll_time_ms.into(),
-                self.value.clone().into(),
-            ];
-            let request = client.request_for_lease(lease.shared.lease_id, "lock", arguments);
-
-            match lease.hold(client.0.execute(request)).await? {
-                Ok(mut reply) => {
-                    let fencing_token = reply.result.read_u64()?;
-                    let waiters_ahead = reply.result.read_u64()?;
-                    if waiters_ahead == 0 {
-                        return Ok(fencing_token);
-                    }
-
-                    if let Ok(key) = reply.result.read_string() {
+            match key.lease.hold(key.poll_queue(poll_time)).await? {
+                Ok(position) if position.waiters_ahead == 0 => return Ok(position.token),
+                Ok(position) => {
+                    if let Some(key) = position.ordinary_key {
                         return Err(ordinary_key_error(&self.name, &key));
                     }
                 }
@@ -227,7 +263,7 @@ impl LockOptions {
                 }
             }
             if is_last_poll {
-                return Err(self.timeout_error(client, lease).await);
+                return Err(self.timeout_error(&self.describe_holder(client, key).await));
             }
         }
     }
@@ -243,13 +279,14 @@ impl LockOptions {
         Ok(blocker.map(|record| record.key))
     }
 
-    /// Builds the error for a wait that has timed out, which names the holder if possible.
-    async fn timeout_error(&self, client: &Client, lease: &Lease) -> Error {
+    /// Names the holder for the error of a wait that has timed out, if possible.
+    async fn describe_holder(&self, client: &Client, key: &LockKey) -> String {
         let holder = self.look_up_holder(client).await.ok().flatten();
-        let other_holder = holder.filter(|holder| holder.lease != lease.id());
-        let explanation =
-            other_holder.map_or_else(String::new, |holder| format!(": it is held by the key {}", holder.key));
+        let other_holder = holder.filter(|holder| holder.lease != key.lease.lease_id.id);
+        other_holder.map_or_else(String::new, |holder| format!(": it is held by the key {}", holder.key))
+    }
 
+    fn timeout_error(&self, explanation: &str) -> Error {
         let name = &self.name;
         let max_wait = self.max_wait.unwrap_or_default();
         let message = format!("timed out after {max_wait:?} waiting for lock {name}{explanation}");
@@ -277,18 +314,22 @@ impl<'a> IntoFuture for LockRequest<'a> {
 }
 
 /// Marks a lock as lost when its key is deleted, or detached from its lease.
-async fn watch_lock_key(shared: Arc<SharedLease>, key: String, fencing_token: u64, lease_id: u64) {
+async fn watch_lock_key(key: Arc<LockKey>, fencing_token: u64, has_own_lease: bool) {
+    const REASON: &str = "the lock key was deleted or modified";
+    let (lease, path) = (&key.lease, key.path());
     let key_loss = async {
         // Errors are retried. Detecting an outage is left to the lease.
         while !matches!(
-            wait_for_key_loss(&shared.client, &key, fencing_token, lease_id).await,
+            wait_for_key_loss(&lease.client, &path, fencing_token, lease.lease_id.id).await,
             Ok(true)
         ) {
             sleep(MAX_RETRY_BACKOFF).await;
         }
     };
-    if shared.hold(key_loss).await.is_ok() {
-        shared.mark_lost("the lock key was deleted or modified");
+    match key.hold(key_loss).await {
+        Ok(()) if has_own_lease => lease.mark_lost(REASON),
+        Ok(()) => key.mark_lost(REASON),
+        Err(_) => {}
     }
 }
 
@@ -330,22 +371,38 @@ async fn wait_for_key_loss(client: &Client, key: &str, fencing_token: u64, lease
 /// lock.release().await
 /// # }
 /// ```
-#[derive(Debug)]
 #[must_use = "the lock is released when it is dropped"]
 pub struct Lock {
-    lease: Lease,
-    name: String,
+    key: Arc<LockKey>,
     token: u64,
+    guard: Guard,
+}
+
+/// What releasing a lock removes.
+enum Guard {
+    Lease(Lease),
+    Key(KeyGuard),
+}
+
+impl fmt::Debug for Lock {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "Lock({}, token {})", self.key(), self.token)
+    }
 }
 
 impl Lock {
+    fn new(key: Arc<LockKey>, token: u64, guard: Guard) -> Lock {
+        tokio::spawn(watch_lock_key(key.clone(), token, matches!(guard, Guard::Lease(_))));
+        Lock { key, token, guard }
+    }
+
     /// Returns the key that represents this holder. Deleting the key forcibly releases the lock.
     ///
     /// The holder may write a new value to the key with [`crate::Put::keep_lease`]. It loses the lock if the key gets
     /// another lease or becomes permanent.
     #[must_use]
     pub fn key(&self) -> String {
-        format!("{}/{}", self.name, self.lease.id())
+        self.key.path()
     }
 
     /// Returns the fencing token, which increases with each new holder.
@@ -365,19 +422,19 @@ impl Lock {
     /// Returns the state of the lock. See [`Lease::state`].
     #[must_use]
     pub fn state(&self) -> State {
-        self.lease.state()
+        self.key.state()
     }
 
     /// Waits until the lock is lost, and returns the cause.
     pub async fn lost(&self) -> Error {
-        self.lease.lost().await
+        self.key.lost().await
     }
 
     /// Like [`Lock::lost`], but the future does not borrow the lock.
     #[cfg(feature = "danube")]
     pub(crate) fn when_lost(&self) -> impl Future<Output = Error> {
-        let shared = self.lease.shared.clone();
-        async move { shared.lost().await }
+        let key = self.key.clone();
+        async move { key.lost().await }
     }
 
     /// Runs `work` while the lock is held, and cancels it if the lock is lost.
@@ -385,15 +442,19 @@ impl Lock {
     /// # Errors
     /// Returns [`Reason::LeaseNotFound`] if the lock is lost before `work` completes.
     pub async fn hold<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        self.lease.hold(work).await
+        self.key.hold(work).await
     }
 
-    /// Releases the lock.
+    /// Releases the lock. A lease that was passed to [`LockRequest::lease`] stays open.
     ///
     /// # Errors
-    /// Returns an [`Error`] if the request fails. After a transient error, a background task retries for up to an hour.
+    /// Returns an [`Error`] if the request fails. After a transient error, a background task retries for up to an hour,
+    /// or for as long as such a lease lives.
     pub async fn release(self) -> Result<()> {
-        self.lease.release().await
+        match self.guard {
+            Guard::Lease(lease) => lease.release().await,
+            Guard::Key(guard) => guard.release().await,
+        }
     }
 }
 

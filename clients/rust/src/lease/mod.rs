@@ -15,6 +15,8 @@
 //! as a renewal at s + R - TTL would, so the last third of the TTL always remains. The lease stays suspended.
 
 mod lock;
+mod lock_key;
+mod observer;
 
 use std::fmt;
 use std::future::{poll_fn, Future};
@@ -40,13 +42,14 @@ use crate::wire::Arguments;
 #[cfg(feature = "danube")]
 pub(crate) use lock::find_holder;
 pub use lock::{Lock, LockRequest};
+pub use observer::Observer;
 
 const TTL_MIN: Duration = Duration::from_millis(100);
 /// The number of renewals per TTL.
 const RENEWALS_PER_TTL: u32 = 5;
 /// The delay after a failed attempt. It is short because the TTL keeps running.
 const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// The pause before a failed revocation is retried.
+/// The pause before a failed revocation, or a failed removal of a lock's key, is retried.
 const REVOKE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The limit for these retries, which keep the client's connections open. After a longer outage, the lease expires by
 /// its TTL.
@@ -101,6 +104,7 @@ struct SharedLease {
     renewal: Mutex<RenewalState>,
     /// Notified only when the lease is lost.
     loss_signal: Notify,
+    lock_turns: lock_key::Turns,
 }
 
 #[derive(Debug)]
@@ -244,6 +248,7 @@ impl SharedLease {
                 is_deleted: false,
             }),
             loss_signal: Notify::new(),
+            lock_turns: lock_key::Turns::default(),
         }
     }
 
@@ -647,6 +652,35 @@ pub(crate) mod tests {
         node.expect_request("range").await;
         drop(lock_task);
         assert_eq!(node.expect_request("lease_revoke").await.arguments, [LEASE_ID.into()]);
+    }
+
+    #[tokio::test]
+    async fn unanswered_lock_request_is_settled_before_the_next_lock_on_its_lease() {
+        let (mut node, lease) = start_lease(LONG_TTL).await;
+        let store = lease.shared.client.clone();
+        let mut first = store.lock("/l").lease(&lease).into_future();
+        assert!((&mut first).now_or_never().is_none());
+        node.expect_request("lock").await;
+        drop(first);
+        let mut second = store.lock("/l").lease(&lease).value("second").into_future();
+        assert!((&mut second).now_or_never().is_none());
+
+        // Deleting an absent key would not stop the unanswered request.
+        let join = node.expect_request("lock").await;
+        assert_eq!(join.arguments[2..], [0.into(), Value::Binary(Vec::new())]);
+        node.respond(join.id, vec![4.into(), 1.into()]).await;
+        let fence = Value::Array(vec!["create_revision".into(), "/l/7".into(), 4.into()]);
+        // The first delete is refused.
+        for status in [1, 0] {
+            let mut delete = with_timeout(node.next()).await;
+            while delete.op == "members" {
+                delete = with_timeout(node.next()).await;
+            }
+            assert_eq!((&*delete.op, &delete.arguments[0][0]), ("txn", &fence));
+            node.send(delete.id, status, vec!["".into(), Value::Nil]).await;
+        }
+        let request = node.expect_request("lock").await;
+        assert_eq!(request.arguments[3], Value::Binary(b"second".to_vec()));
     }
 
     #[tokio::test]

@@ -7,6 +7,8 @@
 //! Readers always see a complete revision and do not wait for an update in progress. The task updates a copy of the
 //! view, which shares its unchanged parts with the original.
 
+mod revisions;
+
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::fmt;
@@ -26,6 +28,8 @@ use crate::io_thread::{receive_until, task_panic_error, IoThread};
 use crate::record::{Event, Kind, Record};
 use crate::state::{deadline_after, State};
 use crate::watch::{Watch, EVENTS_PER_YIELD, URGENT_PROGRESS_INTERVAL};
+use revisions::Records;
+pub(crate) use revisions::Revisions;
 
 /// The initial delay after a failed listing. It doubles with each failure.
 const RELOAD_BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -126,6 +130,36 @@ impl<'a> MirrorRequest<'a> {
         self.max_bytes = max_bytes;
         self
     }
+
+    async fn start(self, revision_sender: Option<mpsc::Sender<Records>>) -> Result<Mirror> {
+        let (view, view_receiver) = watch::channel(View::default());
+        let progress_request_signal = Arc::new(Notify::new());
+        let io_thread = self.client.0.io_thread.clone();
+        let (prefix_request_sender, prefix_requests) = mpsc::channel(1);
+        let prefixes = Arc::from([self.prefix.to_owned()]);
+        let mut updater = Updater {
+            client: self.client.clone(),
+            prefix_requests,
+            max_bytes: self.max_bytes,
+            view,
+            progress_request_signal: progress_request_signal.clone(),
+            revision_sender,
+        };
+
+        let load_job = || async move {
+            // There is no data to serve yet, so a failure of the first listing is returned to the caller.
+            let watch = updater.load(prefixes, None).await?;
+            tokio::spawn(updater.run(watch));
+            Ok(())
+        };
+        io_thread.run(load_job).await?;
+        Ok(Mirror {
+            view_receiver,
+            progress_request_signal,
+            prefix_request_sender,
+            io_thread,
+        })
+    }
 }
 
 impl<'a> IntoFuture for MirrorRequest<'a> {
@@ -133,34 +167,7 @@ impl<'a> IntoFuture for MirrorRequest<'a> {
     type IntoFuture = Pin<Box<dyn Future<Output = Result<Mirror>> + Send + 'a>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move {
-            let (view, view_receiver) = watch::channel(View::default());
-            let progress_request_signal = Arc::new(Notify::new());
-            let io_thread = self.client.0.io_thread.clone();
-            let (prefix_request_sender, prefix_requests) = mpsc::channel(1);
-            let prefixes = Arc::from([self.prefix.to_owned()]);
-            let mut updater = Updater {
-                client: self.client.clone(),
-                prefix_requests,
-                max_bytes: self.max_bytes,
-                view,
-                progress_request_signal: progress_request_signal.clone(),
-            };
-
-            let load_job = || async move {
-                // There is no data to serve yet, so a failure of the first listing is returned to the caller.
-                let watch = updater.load(prefixes, None).await?;
-                tokio::spawn(updater.run(watch));
-                Ok(())
-            };
-            io_thread.run(load_job).await?;
-            Ok(Mirror {
-                view_receiver,
-                progress_request_signal,
-                prefix_request_sender,
-                io_thread,
-            })
-        })
+        Box::pin(self.start(None))
     }
 }
 
@@ -356,6 +363,8 @@ struct Updater {
     max_bytes: usize,
     view: watch::Sender<View>,
     progress_request_signal: Arc<Notify>,
+    /// See `revisions`.
+    revision_sender: Option<mpsc::Sender<Records>>,
 }
 
 impl Updater {
@@ -509,6 +518,7 @@ impl Updater {
 
         let watch = watch_request.await?;
         view.disconnected_at = Some(disconnected_at.unwrap_or_else(Instant::now));
+        self.send_revision(&view).await;
         let old_record_count = self.view.borrow().entries.len();
         self.publish_view(view, old_record_count);
         Ok(watch)
@@ -517,10 +527,18 @@ impl Updater {
     async fn apply_events(&mut self, events: Vec<Event>, revision: u64, is_connected_to_node: bool) -> Result<()> {
         let mut view = self.view.borrow().clone();
         let event_count = events.len();
-        for (index, event) in events.into_iter().enumerate() {
+        let mut events = events.into_iter().enumerate().peekable();
+        while let Some((index, event)) = events.next() {
+            let event_revision = event.record.mod_revision;
             match event.kind {
                 Kind::Put => view.put(event.record),
                 Kind::Delete => view.delete(&event.record.key),
+            }
+            if events
+                .peek()
+                .is_none_or(|(_, next)| next.record.mod_revision != event_revision)
+            {
+                self.send_revision(&view).await;
             }
             if index % EVENTS_PER_YIELD == EVENTS_PER_YIELD - 1 {
                 tokio::task::yield_now().await;
@@ -536,6 +554,13 @@ impl Updater {
         }
         self.publish_view(view, event_count);
         Ok(())
+    }
+
+    async fn send_revision(&self, view: &View) {
+        if let Some(sender) = &self.revision_sender {
+            // If the reader is gone, so is the mirror, which ends the task.
+            let _ = sender.send(Records(view.entries.clone())).await;
+        }
     }
 
     /// Publishes a view. `replaced_count` is an upper bound on the number of old records that it no longer contains.

@@ -129,6 +129,7 @@ async fn applying_a_large_revision_yields_to_other_tasks() {
         max_bytes: DEFAULT_MAX_BYTES,
         view: watch::channel(View::default()).0,
         progress_request_signal: Arc::default(),
+        revision_sender: None,
     };
     let mut rows = Fields::from_values((0..EVENT_COUNT).map(|index| put(&format!("/a{index}"), 5, 1)).collect());
     let events = std::iter::from_fn(|| Event::read(rows.read_array().unwrap()?, BinaryKeys::Fail).unwrap()).collect();
