@@ -2,7 +2,7 @@
 
     python embedded_broker.py NAME CONFIG_FILE
 
-Each broker registers under a lease, campaigns for leadership, and serves the topics that are assigned to it. The
+Each broker registers and campaigns for leadership with one lease, and serves the topics that are assigned to it. The
 elected broker assigns the topics. A broker exits if its node ends. See docs/build/embed.md for the configuration files.
 
     /topics/TOPIC               a topic, which an operator creates
@@ -68,7 +68,7 @@ class Broker:
 
     def campaign_and_serve(self, registration: Lease, assignments: Mirror) -> None:
         """Serve the assigned topics while a second thread campaigns. Raises the first error of either thread."""
-        campaign = self.store.election("/leader").campaign(self.name, ttl_ms=TTL_MS)
+        campaign = self.store.election("/leader").campaign(self.name, lease=registration)
         # Closing the campaign ends the second thread, whether it still waits or already leads.
         with ThreadPoolExecutor(max_workers=1) as executor, closing(campaign):
             leading = executor.submit(lead, self.store, campaign)
@@ -140,7 +140,7 @@ def main(name: str, config_file: str) -> None:
     """Run one broker with its node."""
     logging.basicConfig(stream=sys.stdout, format=f"{name}: %(message)s")
     log.setLevel(logging.INFO)
-    # Leaving the `with` blocks revokes the leases, so the other brokers need not wait for them to expire.
+    # Leaving the `with` blocks revokes the lease, so the other brokers need not wait for it to expire.
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signal_number, lambda *_: sys.exit())
 

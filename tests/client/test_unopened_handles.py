@@ -36,7 +36,7 @@ LIFECYCLE_MEMBERS = {"open", "close", "aclose"}
 
 CONNECTION_MEMBERS = {"state": State.LOST, "add_listener": None}
 LEASE_MEMBERS = {**CONNECTION_MEMBERS, "ttl_ms": TTL_MS, "left_ms": 0, "id": 0, "check": RAISES}
-LOCK_MEMBERS = {**LEASE_MEMBERS, "token": 0, "key": RAISES, "fence": RAISES}
+LOCK_MEMBERS = {**LEASE_MEMBERS, "token": 0, "key": RAISES, "fence": RAISES, "proclaim": RAISES}
 MIRROR_MEMBERS = {
     **CONNECTION_MEMBERS,
     "revision": 0,
@@ -50,7 +50,7 @@ MEMBERS = {
     "Lock": LOCK_MEMBERS,
     "campaign": LOCK_MEMBERS,
 }
-ARGUMENTS = {"add_listener": (id,), "get": ("/m/a",), "wait": (1_000, 0)}
+ARGUMENTS = {"add_listener": (id,), "get": ("/m/a",), "wait": (1_000, 0), "proclaim": (1,)}
 MIRROR_OPERATORS = [list, dict, operator.itemgetter("/m/a"), lambda mirror: "/m/a" in mirror]
 OPERATORS = {"Connection": [], "Mirror": MIRROR_OPERATORS}
 LEASE_OPERATORS = [int, operator.index]
@@ -151,7 +151,7 @@ def test_tables_cover_all_handles():
 def test_tables_cover_all_store_methods_that_take_leases():
     methods = [member for member in inspect.getmembers(MetadataStore, inspect.isfunction) if member[0][0] != "_"]
     names = {name for name, method in methods if {"lease", "leases"} & inspect.signature(method).parameters.keys()}
-    assert names == STORE_CALLS_WITH_LEASE.keys()
+    assert names == {*STORE_CALLS_WITH_LEASE, "lock"}, "`lock` takes no ID, and has its own tests"
 
 
 @pytest.mark.parametrize("kind", HANDLES)

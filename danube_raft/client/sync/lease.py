@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
+from weakref import ref
 
 from danube_raft.client.record import PutResult
 from danube_raft.client.runtime.with_block import guarded_exit
@@ -119,7 +121,7 @@ class Lock(Lease):
             store,
             lambda background: background.lock(name, ttl_ms=ttl_ms, wait_ms=wait_ms, value=value, lease=async_lease),
         )
-        self._store = store
+        self._store_ref = ref(store)
 
     def proclaim(self, value: Any) -> PutResult:
         """Replace the value of the lock's key, which `leader` and `observe` report, if the lock is still held.
@@ -127,9 +129,12 @@ class Lock(Lease):
         Raises:
             LeaseNotFound: The lock is not held. Nothing was written.
         """
-        # The calling thread sends the request, so that a callback in the background thread can call this too.
         lock = self._async_resource
-        return self._store._send(lock._build_proclamation(value), cluster_id=lock._cluster_id)  # noqa: SLF001 -- internal to the client
+        request = lock._build_proclamation(value)  # noqa: SLF001 -- internal to the client
+        # A callback cannot wait for the background thread, so the client sends the request, unless it was dropped.
+        if (store := self._store_ref()) is not None:
+            return store._send(request, cluster_id=lock._cluster_id)  # noqa: SLF001
+        return self._background_thread.run(partial(lock._send, request))  # noqa: SLF001
 
     @property
     def token(self) -> int:
