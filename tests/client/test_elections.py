@@ -93,10 +93,6 @@ def test_proclamation_is_fenced_even_if_the_client_has_not_noticed_the_loss(danu
         assert danube_store.keys("/leader/") == []
 
 
-def test_leader_outlives_its_dropped_client(danube_node, danube_store):
-    with MetadataStore(danube_node.endpoint).election("/leader").campaign("b1") as leader:
-        leader.proclaim("ready")
-        assert danube_store.election("/leader").leader().value == "ready"
 
 
 def test_callback_can_proclaim(danube_store):

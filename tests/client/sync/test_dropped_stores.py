@@ -61,6 +61,17 @@ def test_store_that_raised_an_error_is_closed(danube_node, manual_gc):
     wait_until_closed(context)
 
 
+def test_leader_can_proclaim_after_its_store_is_dropped(danube_node, danube_store, manual_gc):
+    store = MetadataStore(danube_node.endpoint)
+    context = store._pool.context
+    store.get("/a")
+    with store.election("/leader").campaign("b1") as leader:
+        del store
+        wait_until_closed(context)
+        leader.proclaim("ready")
+        assert danube_store.election("/leader").leader().value == "ready"
+
+
 def format_calls(error):
     """Format each frame's arguments, as error reporters do."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
