@@ -22,7 +22,6 @@ import itertools
 import math
 import socket
 import threading
-from asyncio.trsock import TransportSocket
 from collections.abc import Callable, Coroutine, Hashable, Sequence
 from typing import Any, Self
 
@@ -325,7 +324,7 @@ def _abort(writer: asyncio.StreamWriter) -> None:
     writer.transport.abort()
 
 
-def _shut_down(transport_socket: TransportSocket) -> None:
+def _shut_down(transport_socket: socket.socket) -> None:
     """Closing a socket has no effect while a forked child of this process has a copy of it."""
     with contextlib.suppress(OSError):
         transport_socket.shutdown(socket.SHUT_RDWR)
