@@ -2,16 +2,20 @@
 
     python broker.py NAME ENDPOINTS [SPEED]
 
-Each broker registers itself with a lease, saves the cursors of its topics, reports its load, and mirrors the metadata
-that it needs. The brokers elect a leader, which reassigns the topics of dead brokers. With SPEED 8, leases expire and
-load is reported eight times as fast.
+A broker has one lease for its registration, its leadership and its locks, so it loses them together, and never leads or
+holds a lock while it is unregistered. It saves the cursors of its topics, reports its load, and mirrors the metadata
+that it needs. The elected leader reassigns the topics of dead brokers. With SPEED 8, leases expire and periodic work
+runs eight times as fast.
 
     /brokers/BROKER         the registration of a live broker, deleted when its lease expires
     /topics/BROKER/TOPIC    assigns the topic to the broker
     /cursors/TOPIC          the read position of the subscribers
     /load/BROKER            the latest load report
     /policies/NAMESPACE     settings that operators change
-    /leader/LEASE           the candidates in the election
+    /leader/LEASE           the candidates in the election; the leader adds the number of brokers that it manages
+    /locks/offload/LEASE    the queue for cold storage, which takes one upload at a time
+    /offloads/BROKER        the time of the broker's latest upload
+    /moved-topics           how many topics the leaders have reassigned
 """
 
 from __future__ import annotations
@@ -21,12 +25,14 @@ import logging
 import random
 import sys
 import time
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, aclosing
+from functools import partial
 from itertools import count
+from operator import add
 
-from danube_raft import AsyncLock, AsyncMetadataStore, AsyncMirror, Key, errors, when
+from danube_raft import AsyncLease, AsyncLock, AsyncMetadataStore, AsyncMirror, Key, errors, when
 
-LEASE_S, REPORT_S, CURSOR_S = 32.0, 30.0, 10.0
+LEASE_S, REPORT_S, CURSOR_S, OFFLOAD_S = 32.0, 30.0, 10.0, 5.0
 TIMEOUT_MS = 30_000
 REPORT_BYTES = 200_000
 CURSOR_GROUPS = 100
@@ -40,19 +46,29 @@ class Broker:
 
     def __init__(self, name: str, store: AsyncMetadataStore, speed: float) -> None:
         self.name, self.store, self.speed = name, store, speed
+        self.election = store.election("/leader")
         self.ttl_ms = round(LEASE_S / speed * 1_000)
 
     async def run(self) -> None:
         """Serve until the registration is lost or a request fails. Errors of tasks are raised as a group."""
         async with AsyncExitStack() as stack:
             lease = await stack.enter_async_context(self.store.lease(self.ttl_ms))
-            await self.store.put(f"/brokers/{self.name}", "serving", lease=lease)
+            await self.register(lease)
             prefixes = ("/brokers/", "/topics/", "/load/", "/policies/")
             brokers, topics, *_ = [await stack.enter_async_context(self.store.mirror(prefix)) for prefix in prefixes]
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self.save_cursors(topics))
-                tasks.create_task(self.lead(brokers, topics))
+                tasks.create_task(self.offload(lease))
+                tasks.create_task(self.lead(lease, brokers, topics))
+                tasks.create_task(self.follow_leader())
                 await self.report_load()
+
+    async def register(self, lease: AsyncLease) -> None:
+        """Wait until the name is free, and take it. A plain put would unregister a predecessor that may still lead."""
+        key = Key(f"/brokers/{self.name}")
+        registration = when(key.is_absent()).then(key.put("serving", lease=lease))
+        while not await self.store.txn(registration):  # noqa: ASYNC110 -- only after a restart
+            await asyncio.sleep(1 / self.speed)
 
     async def report_load(self) -> None:
         """Publish this broker's load periodically."""
@@ -68,19 +84,38 @@ class Broker:
                     saves.create_task(self.store.put(f"/cursors/{key.split('/')[3]}", time.time_ns()))
                 await asyncio.sleep(CURSOR_S / CURSOR_GROUPS)
 
-    async def lead(self, brokers: AsyncMirror, topics: AsyncMirror) -> None:
-        """Campaign for leadership, and reassign topics while this broker is the leader."""
+    async def offload(self, lease: AsyncLease) -> None:
+        """Upload old messages to cold storage periodically, in turn with the other brokers."""
         while True:
-            with suppress(errors.LeaseNotFound):
-                async with self.store.election("/leader").campaign(self.name, ttl_ms=self.ttl_ms) as leadership:
-                    while True:
-                        await self.move_topics(leadership, [key.split("/")[2] for key in brokers], topics)
-                        await asyncio.sleep(1 / self.speed)
+            async with self.store.lock("/locks/offload", value={"broker": self.name}, lease=lease) as lock:
+                await asyncio.sleep(OFFLOAD_S / self.speed)  # the upload
+                await self.store.txn(when(lock.fence).then(Key(f"/offloads/{self.name}").put(time.time_ns())))
+            await asyncio.sleep(OFFLOAD_S / self.speed)
 
-    async def move_topics(self, leadership: AsyncLock, live_brokers: list[str], topics: AsyncMirror) -> None:
-        """Reassign the topics of dead brokers. The fence prevents a deposed leader from writing."""
+    async def follow_leader(self) -> None:
+        """Log each change of the leader, and of what it proclaims."""
+        async with aclosing(self.election.observe()) as leaders:
+            async for leader in leaders:
+                logging.info("broker %s sees the leader %s", self.name, None if leader is None else leader.value)
+
+    async def lead(self, lease: AsyncLease, brokers: AsyncMirror, topics: AsyncMirror) -> None:
+        """Campaign for leadership, and reassign topics while this broker is the leader."""
+        async with self.election.campaign({"broker": self.name}, lease=lease) as leadership:
+            proclaimed_count = None
+            while True:
+                live_brokers = [key.split("/")[2] for key in brokers]
+                if len(live_brokers) != proclaimed_count:
+                    proclaimed_count = len(live_brokers)
+                    await leadership.proclaim({"broker": self.name, "manages": proclaimed_count})
+                if moved_count := await self.move_topics(leadership, live_brokers, topics):
+                    await self.store.update("/moved-topics", partial(add, moved_count), default=0)
+                await asyncio.sleep(1 / self.speed)
+
+    async def move_topics(self, leadership: AsyncLock, live_brokers: list[str], topics: AsyncMirror) -> int:
+        """Reassign the topics of dead brokers, and return their number. The fence stops a deposed leader."""
         if not live_brokers:
-            return
+            return 0
+        moved_count = 0
         orphans = [key for key in topics if key.split("/")[2] not in live_brokers]
         for start in range(0, len(orphans), TOPICS_PER_MOVE):
             new_owner = random.choice(live_brokers)
@@ -88,11 +123,14 @@ class Broker:
                 (Key(key), Key(f"/topics/{new_owner}/{key.split('/')[3]}"))
                 for key in orphans[start : start + TOPICS_PER_MOVE]
             ]
-            await self.store.txn(
+            outcome = await self.store.txn(
                 when(leadership.fence, Key(f"/brokers/{new_owner}").exists(), *(old.exists() for old, _ in moves)).then(
                     *(old.delete() for old, _ in moves), *(new.put("moved") for _, new in moves)
                 )
             )
+            if outcome:
+                moved_count += len(moves)
+        return moved_count
 
 
 async def main(name: str, endpoints: str, speed: str = "1") -> None:
@@ -109,4 +147,5 @@ async def main(name: str, endpoints: str, speed: str = "1") -> None:
 
 
 if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO)
     asyncio.run(main(*sys.argv[1:]))
