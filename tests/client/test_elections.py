@@ -93,8 +93,6 @@ def test_proclamation_is_fenced_even_if_the_client_has_not_noticed_the_loss(danu
         assert danube_store.keys("/leader/") == []
 
 
-
-
 def test_callback_can_proclaim(danube_store):
     election = danube_store.election("/leader")
     with election.campaign(0) as leader, danube_store.mirror("/in/", on_change=lambda e: leader.proclaim(len(e))):

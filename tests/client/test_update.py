@@ -78,6 +78,14 @@ def test_update_gives_up_under_endless_conflicts(danube_node, danube_store, open
     assert danube_store.get("/busy").value == "theirs"
 
 
+def test_backoff_favors_the_oldest_call_and_leaves_time_after_a_slow_function():
+    def pause(attempt_ms, conflict_count):
+        return comparison.choose_backoff_ms(random.Random(0), attempt_ms, 4_000, conflict_count)
+
+    assert pause(5, 1) > pause(5, 2) > pause(5, 20) > 0
+    assert pause(1_000, 1) <= 1_000
+
+
 def test_update_does_not_repeat_an_uncertain_write(client, monkeypatch):
     replace_record = comparison.replace_record
 

@@ -418,7 +418,7 @@ class AsyncMetadataStore(AsyncAdminStore):
             Uncertain: The last result may have been written, or may still be. The call does not try again.
         """
         deadline = now_ms() + self._timeout_ms
-        for conflict_count in itertools.count():
+        for conflict_count in itertools.count(1):
             started_at = now_ms()
             read = operation.get(self._codec, key, None)
             call = await self._call(read, LINEARIZABLE)
@@ -428,10 +428,11 @@ class AsyncMetadataStore(AsyncAdminStore):
             if await self._send(swap, cluster_id=call.cluster_id):
                 return new_value
 
-            backoff_ms = comparison.choose_backoff_ms(self._pool.session.random, now_ms() - started_at, conflict_count)
-            if now_ms() + backoff_ms >= deadline:
+            now = now_ms()
+            if now >= deadline:
                 break
-            await sleep_ms(backoff_ms)
+            random = self._pool.session.random
+            await sleep_ms(comparison.choose_backoff_ms(random, now - started_at, deadline - now, conflict_count))
         raise comparison.contention_error(self._timeout_ms)
 
     async def allocate_monotonic_id(self, counter: str, count: int = 1) -> int:

@@ -35,8 +35,8 @@ RequestSequence = Generator[Request[Any], tuple[Any, int], T]
 
 MAX_OPTIMISTIC_ATTEMPTS = 10
 """Maximum number of optimistic attempts that `_run_txn_optimistically` makes under contention."""
-MAX_BACKOFF_DOUBLINGS = 3
-"""More would let a client that has just succeeded starve those that have failed."""
+FIRST_BACKOFF_ATTEMPTS = 16
+"""The longest pause after the first conflict of an `update`, as a multiple of the attempt's duration."""
 
 
 def contention_error(timeout_ms: int) -> Timeout:
@@ -140,9 +140,12 @@ def replace_record(codec: Codec, key: str | bytes, record: Record | None, new: A
     return build_request(when(condition).then(step).to_wire(codec), lambda result: result.succeeded)
 
 
-def choose_backoff_ms(random: Random, attempt_ms: float, conflict_count: int) -> float:
-    """Return the pause after a conflict. It scales with the attempt, during which another client can interfere."""
-    return random.uniform(0, attempt_ms * (2 << min(conflict_count, MAX_BACKOFF_DOUBLINGS)))
+def choose_backoff_ms(random: Random, attempt_ms: float, remaining_ms: float, conflict_count: int) -> float:
+    """Return the pause after the given number of conflicts. It leaves time for several more attempts.
+
+    The pause shrinks with each conflict. If it grew, the clients that have just succeeded would starve the others.
+    """
+    return random.uniform(0, min(attempt_ms * FIRST_BACKOFF_ATTEMPTS / conflict_count, remaining_ms / 4))
 
 
 def transact(codec: Codec, txn: Txn) -> RequestSequence[Outcome]:
