@@ -234,10 +234,7 @@ def test_cluster_key_rotation_fails_no_request(secure_node, open_store, tmp_path
 
 
 def test_store_reloads_key_file_after_authentication_failure(secure_node, open_store, broker_key_file):
-    """A rotation needs no restart of the application.
-
-    The store keeps its user, or a write could be applied twice. Without its key file, it sends nothing unencrypted.
-    """
+    """The store keeps its access key while the file has it. Without its key file, it sends nothing unencrypted."""
     with open_store(secure_node.endpoint, key_file=broker_key_file, timeout_ms=LIMIT_MS) as store:
         store.put("/a", 1)
 
@@ -250,7 +247,7 @@ def test_store_reloads_key_file_after_authentication_failure(secure_node, open_s
         restart_with_keys([NEW_SECRET], key_line(NEW_SECRET, UNKNOWN_USER_SECRET), key_line(NEW_SECRET))
         store.put("/a", 2)
         secure_node.authorized_keys = {credentials.public_key(UNKNOWN_USER_SECRET)}
-        restart_with_keys([NEW_SECRET], key_line(NEW_SECRET, UNKNOWN_USER_SECRET))
+        restart_with_keys([NEW_SECRET], key_line(NEW_SECRET))
         # Use a read, because a write may have been sent on the old connection, and would be Uncertain.
         with pytest.raises(errors.Unauthenticated, match="rejected the access key"):
             store.get("/a")

@@ -116,10 +116,13 @@ class _LinkPoller:
 
         if self.is_drained and is_lost:
             self._on_lost(link)
-        elif not self.is_drained or (multiplexer.has_unsent(link.name) and link.is_ready(_POLLIN_OR_OUT)):
+        elif not self.is_drained or self._can_send():
             # Otherwise the reads above have re-armed both descriptors.
             self.schedule_poll()
         self._on_polled()
+
+    def _can_send(self) -> bool:
+        return not self._closed and self._multiplexer.has_unsent(self.link.name) and self.link.is_ready(_POLLIN_OR_OUT)
 
 
 class AsyncChannel:

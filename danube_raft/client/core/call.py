@@ -32,6 +32,8 @@ protocol: `Multiplexer`, `Channel` of the synchronous client, and the simulator'
 - At `canary_at`, the caller sends `next_canaries`, which show whether the node has failed (`silence.py`).
 - A request above the default limits goes only to a node that has just reported higher limits (`large_request.py`).
 - A request belongs to one cluster, and is never retried in another cluster (`cluster.py`).
+- A request whose access key is rejected is retried if the key file has a new one (`keyring.py`). Nodes deduplicate per
+  access key, so all unsettled attempts of a write have the same. The caller asks `try_bind_key` before it sends.
 """
 
 from __future__ import annotations
@@ -64,7 +66,7 @@ from danube_raft.client.core.link import BYPASS_LINK_PREFIX, Link
 from danube_raft.client.core.operation_traits import TRAITS_BY_OP
 from danube_raft.client.core.request_encoder import RequestEncoder, parse_lock_args
 from danube_raft.client.core.retry_budget import REQUEST_OVERHEAD_BYTES, RETRY_SHARE, RetryBudget
-from danube_raft.client.core.retry_policy import ErrorDecision, RetryPolicy, TimeoutDecision
+from danube_raft.client.core.retry_policy import RECHECK_INTERVAL_MS, ErrorDecision, RetryPolicy, TimeoutDecision
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.core.silence import (
     CANARY_DELAY_FRACTION,
@@ -107,6 +109,9 @@ SERIAL_WINDOW_FULL_MESSAGE = (
 )
 """The error message for a write whose session has no free serial (see `ClientSession`)."""
 
+KEY_CHANGED_MESSAGE = "the write cannot be retried, because the access key has changed; it may have been applied"
+"""The error message for an attempt for which `Call.try_bind_key` fails."""
+
 
 class Attempt(NamedTuple):
     """Send `body` to `endpoint`. If there is no connection until `connect_deadline`, the endpoint is unreachable."""
@@ -140,6 +145,7 @@ class Call:
         "_hedge_request_id",
         "_history",
         "_initial_endpoint_index",
+        "_key_link",
         "_latency_class",
         "_link",
         "_min_link_active_at",
@@ -229,6 +235,8 @@ class Call:
         """What a duplicate costs the retry budget: the encoded size plus an overhead. 0 before the first attempt."""
         self._link: Link | None = None
         """The link of the last attempt that was sent."""
+        self._key_link: Link | None = None
+        """A link with the access key of a write's unsettled attempts and hedges."""
         self._min_link_active_at = -math.inf
         """See `Attempt.min_active_at`."""
         self.wait_until = now
@@ -302,6 +310,10 @@ class Call:
         """Whether, besides the attempt that completed a successful call, another attempt may have taken effect."""
         return len(self._history.unsettled_ids) > 1
 
+    def is_in_flight_on(self, link: Link) -> bool:
+        """Whether the current attempt was sent on this link, and has had no response."""
+        return self._state == IN_FLIGHT and self._link is link
+
     def is_stuck_write(self, now: float) -> bool:
         """Whether this is a write whose node has completed no write for a long time."""
         succeeded_at = self._endpoints.silence.succeeded_at[self._endpoint_index, WRITES]
@@ -354,6 +366,10 @@ class Call:
             self._fail_over(now)
         if history.sent_at_by_id and self._is_too_old_to_retry(now):
             raise self._build_final_error()
+        if self._key_link is not None and history.may_be_applied and self._key_link.has_old_key:
+            # Only a late reply can still complete or settle the write.
+            self.wait_until = min(now + RECHECK_INTERVAL_MS, self._time_limits.deadline)
+            return None
 
         history.has_started = True
         if not self._select_endpoint(now):
@@ -426,6 +442,15 @@ class Call:
             # An earlier attempt may have been sent, because its lower request ID may have needed fewer bytes.
             raise self.classify_local_error(errors.RequestTooLarge(message))
         return body
+
+    def try_bind_key(self, link: Link) -> bool:
+        """Record that an attempt or hedge is about to use a link. Returns False if that could apply a write twice."""
+        if not self.is_write:
+            return True
+        if self._key_link is not None and self._history.may_be_applied:
+            return link.has_same_key(self._key_link)
+        self._key_link = link
+        return True
 
     def on_sent(self, now: float, link: Link | None = None) -> None:
         """Record that the last `Attempt` was sent, and start its timers."""
@@ -516,10 +541,12 @@ class Call:
         if self._state == IN_FLIGHT:
             self.wait_until = min(self.wait_until, now)
 
-    def on_unreachable(self, link_name: str, now: float, auth_failure: str = "", port_failure: str = "") -> None:
+    def on_unreachable(
+        self, link_name: str, now: float, auth_failure: str = "", port_failure: str = "", has_new_key: bool = False
+    ) -> None:
         """Record that a link was refused or lost, or was not established in time. It may be a bypass (`bypass.py`).
 
-        The last two arguments are the fields of `HandshakeFailure`. Raises Unauthenticated if no endpoint is left to
+        The last three arguments are the fields of `HandshakeFailure`. Raises Unauthenticated if no endpoint is left to
         try.
         """
         endpoint = link_name.removeprefix(BYPASS_LINK_PREFIX)
@@ -533,11 +560,20 @@ class Call:
         concerns_current_attempt = self._state != BETWEEN_ATTEMPTS and self.endpoint == endpoint
         if not concerns_current_attempt:
             return
+        if has_new_key:
+            self._retry_with_new_key(now)
+            return
         if auth_failure:
             self._on_auth_failure(self._handshake_failures, now)
         else:
             self._on_connection_failure(is_bypass=link_name != endpoint, now=now)
         self._rotate_endpoint()
+        self._end_attempt(now)
+
+    def _retry_with_new_key(self, now: float) -> None:
+        """Retry at the same endpoint, which keeps the order of writes. The rejected attempt is not a single attempt."""
+        if self._single_attempt:
+            self._history.has_started = False
         self._end_attempt(now)
 
     def _on_auth_failure(self, failures: HandshakeFailures, now: float) -> None:
@@ -779,7 +815,11 @@ class Call:
         policy = self._build_policy()
         if policy.rejects_every_attempt(error):
             history.settle_all()
-        if request_id == self._current_request_id:
+        if request_id != self._current_request_id:
+            return
+        if isinstance(error, errors.Unauthenticated) and self._link is not None and self._link.find_new_key():
+            self._retry_with_new_key(now)
+        else:
             self._retry_or_fail(policy, policy.select_cause(error), now)
 
     def _retry_or_fail(self, policy: RetryPolicy, error: errors.DanubeRaftError, now: float) -> None:

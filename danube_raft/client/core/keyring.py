@@ -4,8 +4,11 @@ With an access key, every connection is encrypted and mutually authenticated (CU
 cluster, and the client by its access key. Without one, nothing is encrypted (NULL). A port accepts only one mechanism.
 
 While the cluster key is being rotated, a key file has two lines, and each node matches one of them. The keyring
-therefore remembers which key to use next for each endpoint. After a rejection it also reloads the key file, so that a
-running application does not need a restart.
+therefore remembers which key to use next for each endpoint.
+
+After a rejection, of a handshake or a request, the keyring reloads the key file, so that no rotation needs a restart.
+A file that is missing or invalid changes nothing. If the file has another access key, the open links have an *old key*,
+and are replaced. Nodes deduplicate writes per access key, so a write that may be applied never changes it (`call.py`).
 
 A port usually rejects a client by closing the connection, for which ZeroMQ reports no reason. A node that is stopping,
 hung or at its connection limit also closes the connection, and only then can a retry help. `port_diagnosis.py`
@@ -14,7 +17,6 @@ distinguishes the causes.
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -45,12 +47,14 @@ _PORT_FAILURES = {
 
 
 class HandshakeFailure(NamedTuple):
-    """Why a handshake failed. At most one field is set; none if the cause is unknown."""
+    """Why a handshake failed. At most one reason is set; none if the cause is unknown."""
 
     auth_failure: str = ""
     """Why the port does not accept this client's access key, or its lack of one."""
     port_failure: str = ""
     """Why the port accepts no new client now. A retry may succeed."""
+    has_new_key: bool = False
+    """Whether the key file has replaced the access key of this handshake."""
 
 
 UNKNOWN_FAILURE = HandshakeFailure()
@@ -64,34 +68,43 @@ class Keyring:
     """
 
     def __init__(self, key: str | None = None, key_file: str | Path | None = None) -> None:
-        key_file = to_plain_string(key_file)
-        self._load_keys_args = key, key_file
-        user_keys, self._key_source = run_shielded(load_keys, key, key_file)
-        self._user_secret = user_keys[0].secret if user_keys else b""
-        """The user's secret key. It never changes, because nodes keep sessions per key, so a write that is retried with
-        another key could be applied twice."""
-        self._curve_keys = self._to_curve_keys(user_keys) or [None]
-        """None stands for an unencrypted connection."""
+        user_keys, self._key_source, self._key_path = run_shielded(_load_keys_and_path, key, to_plain_string(key_file))
+        self._curve_keys: list[CurveKey | None] = (
+            _to_curve_keys(user_keys, user_keys[0].secret) if user_keys else [None]
+        )
+        """One access key, for each cluster key. None stands for an unencrypted connection."""
         self._next_key_by_endpoint: dict[str, CurveKey | None] = {}
 
     def __reduce__(self) -> str:
         """Reject pickling with a clear error, for example when a client is passed to `multiprocessing`."""
         raise TypeError("a store cannot be pickled: open a new store in the other process")
 
-    def _to_curve_keys(self, user_keys: Sequence[UserKey]) -> list[CurveKey | None]:
-        public_key = credentials.public_key(self._user_secret).encode() if user_keys else b""
-        secret_key = z85.encode(self._user_secret)
-        return [
-            CurveKey(z85.encode(key.port), public_key, secret_key)
-            for key in user_keys
-            if key.secret == self._user_secret
-        ]
-
     def key_for_endpoint(self, endpoint: str) -> CurveKey | None:
         """Return the key for the next connection to an endpoint, or None for an unencrypted connection."""
         if is_unix_endpoint(endpoint):
             return None
-        return self._next_key_by_endpoint.get(endpoint, self._curve_keys[0])
+        keys = self._curve_keys
+        next_key = self._next_key_by_endpoint.get(endpoint)
+        return next_key if next_key in keys else keys[0]
+
+    def is_old_key(self, key: CurveKey) -> bool:
+        """Whether the key file has replaced this access key."""
+        current_key = self._curve_keys[0]
+        return current_key is not None and current_key.public != key.public
+
+    def reload(self) -> None:
+        """Read the key file again. The access key stays the same while the file contains it. Must run shielded."""
+        try:
+            # A pipe can be read only once, and a second read may block forever.
+            if self._key_path is None or not self._key_path.is_file():
+                return
+            user_keys = credentials.read_file(self._key_path, UserKey)
+        except (ConfigInvalid, OSError):
+            return
+        current_key = self._curve_keys[0]
+        assert current_key is not None
+        current_keys = _to_curve_keys(user_keys, z85.decode(current_key.secret))
+        self._curve_keys = current_keys or _to_curve_keys(user_keys, user_keys[0].secret)
 
     def diagnose_handshake(
         self, endpoint: str, address: str, key: CurveKey | None, zap_status: int
@@ -119,13 +132,13 @@ class Keyring:
             return UNKNOWN_FAILURE
 
         self._select_next_key(endpoint, key)
-        return HandshakeFailure(auth_failure=f"{endpoint} {reason}")
+        return HandshakeFailure(
+            auth_failure=f"{endpoint} {reason}", has_new_key=key is not None and self.is_old_key(key)
+        )
 
     def _select_next_key(self, endpoint: str, rejected_key: CurveKey | None) -> None:
         """Reload the keys, and let the next connection to an endpoint use the key after the rejected one."""
-        with contextlib.suppress(ConfigInvalid):
-            user_keys, _ = load_keys(*self._load_keys_args)
-            self._curve_keys = self._to_curve_keys(user_keys) or self._curve_keys
+        self.reload()
         keys = self._curve_keys
         next_index = (keys.index(rejected_key) + 1) % len(keys) if rejected_key in keys else 0
         self._next_key_by_endpoint[endpoint] = keys[next_index]
@@ -148,12 +161,24 @@ class Keyring:
         return ""
 
 
+def _to_curve_keys(user_keys: Sequence[UserKey], secret: bytes) -> list[CurveKey | None]:
+    """Return the lines of a key file that have this secret, in ZeroMQ's form."""
+    public_key = credentials.public_key(secret).encode()
+    return [CurveKey(z85.encode(key.port), public_key, z85.encode(secret)) for key in user_keys if key.secret == secret]
+
+
 def load_keys(key: str | None, key_file: str | Path | None) -> tuple[Sequence[UserKey], str]:
     """Return the access keys and their source: the arguments, else the environment, else the user's default file.
 
     `key` is the text of an access key, and `key_file` is a path. An empty path, as an argument or in the environment,
     selects an unencrypted connection. Raises ConfigInvalid if the selected source has no valid access key.
     """
+    user_keys, key_source, _ = _load_keys_and_path(key, key_file)
+    return user_keys, key_source
+
+
+def _load_keys_and_path(key: str | None, key_file: str | Path | None) -> tuple[Sequence[UserKey], str, Path | None]:
+    """Like `load_keys`, with the path of the file. It is absolute, but keeps its symlinks, which may be swapped."""
     if key is not None and key_file is not None:
         raise InvalidArgument("key and key_file are mutually exclusive")
 
@@ -163,16 +188,16 @@ def load_keys(key: str | None, key_file: str | Path | None) -> tuple[Sequence[Us
         key = os.environ.get(KEY_ENV_VAR, "").strip(QUOTES_AND_WHITESPACE) or None
         key_file = os.environ.get(KEY_FILE_ENV_VAR)
     if key is not None:
-        return credentials.parse_keys(key, UserKey, key_source), key_source
+        return credentials.parse_keys(key, UserKey, key_source), key_source, None
 
     if key_file is None:
         if not os.access(DEFAULT_KEY_FILE, os.F_OK):
-            return (), ""
+            return (), "", None
         key_file = DEFAULT_KEY_FILE
     path = _normalize_path(str(key_file))
     if not path:
-        return (), ""
-    return credentials.read_file(path, UserKey), path
+        return (), "", None
+    return credentials.read_file(path, UserKey), path, Path(path).absolute()
 
 
 def _normalize_path(path: str) -> str:

@@ -294,6 +294,8 @@ class Link:
     Raises Overloaded if the process cannot open its sockets. The link is in `registry` while it may hold a socket.
     """
 
+    _curve_key: CurveKey | None = None
+
     def __init__(
         self, context: zmq.Context[Any], name: str, keyring: Keyring, registry: set[Link] | None = None
     ) -> None:
@@ -458,6 +460,22 @@ class Link:
             self._is_dead = run_shielded(is_connection_dead, self._descriptor)
             self._tcp_state_expires_at = now + TCP_STATE_LIFETIME_MS
         return self._is_dead
+
+    @property
+    def has_old_key(self) -> bool:
+        """Whether the key file has replaced the link's access key (`keyring.py`)."""
+        return self._curve_key is not None and self._keyring.is_old_key(self._curve_key)
+
+    def has_same_key(self, other: Link) -> bool:
+        """Whether the nodes see one access key on both links, and so deduplicate a write that is sent on both."""
+        key, other_key = self._curve_key, other._curve_key
+        return key is other_key if key is None or other_key is None else key.public == other_key.public
+
+    def find_new_key(self) -> bool:
+        """Reload the key file after a node has rejected a request's access key. Returns `has_old_key`."""
+        if self._curve_key is not None and not self.has_old_key:
+            run_shielded(self._keyring.reload)
+        return self.has_old_key
 
     def prepare_diagnosis(self) -> HandshakeDiagnosis | None:
         """If the handshake failed, return a function that diagnoses it. Call once, before `close`."""

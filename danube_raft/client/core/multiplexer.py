@@ -28,7 +28,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from danube_raft.client.core.bypass import is_backlog
-from danube_raft.client.core.call import Attempt, Call
+from danube_raft.client.core.call import KEY_CHANGED_MESSAGE, Attempt, Call
 from danube_raft.client.core.call_states import (
     ATTEMPT_QUEUED,
     DONE,
@@ -50,7 +50,7 @@ from danube_raft.client.core.link import Link, now_ms
 from danube_raft.client.core.pending_call import PendingCall, Requests
 from danube_raft.client.core.write_order import WriteOrder
 from danube_raft.client.core.write_routing import WriteRouter
-from danube_raft.errors import DanubeRaftError, Rejected
+from danube_raft.errors import DanubeRaftError, Rejected, Uncertain
 from danube_raft.wire import codec
 from danube_raft.wire.client import REPLY_REQUEST_ID, REPLY_STATUS, unpack_replies
 
@@ -79,6 +79,8 @@ class Multiplexer:
         self.queues: defaultdict[str, Requests] = defaultdict(dict)
         """By link name: the requests that wait to be sent. Only the methods of `PendingCall` change a queue."""
         self._unsent_canary_by_link: dict[str, tuple[Call, bytes]] = {}
+        self._draining_links: set[str] = set()
+        """The links with an old key (`keyring.py`). They send nothing, and are replaced after their last response."""
         self._ensure_link = ensure_link
         self._min_link_active_at = -math.inf
         """Like `Attempt.min_active_at`, but for all calls."""
@@ -232,6 +234,7 @@ class Multiplexer:
             return
 
         # Whatever was sent under this name was sent on a connection that no longer exists.
+        self._draining_links.discard(link_name)
         self._write_order.forget_link(link_name)
         for pending in self.pending_calls.values():
             if pending.link_name == link_name and pending.state != ATTEMPT_QUEUED:
@@ -243,10 +246,14 @@ class Multiplexer:
     def has_unsent(self, link_name: str) -> bool:
         """Whether `flush` has something to send on a link."""
         has_requests = link_name in self.queues and bool(self.queues[link_name])
-        return has_requests or link_name in self._unsent_canary_by_link
+        return (has_requests or link_name in self._unsent_canary_by_link) and link_name not in self._draining_links
 
     def flush(self, link: Link) -> None:
         """Send what is queued for a link, as far as the link accepts it."""
+        if link.has_old_key:
+            self._draining_links.add(link.name)
+            return
+
         if link.name in self._unsent_canary_by_link and link.is_connected:
             call, body = self._unsent_canary_by_link.pop(link.name)
             link.send(body)
@@ -260,19 +267,30 @@ class Multiplexer:
                 if predecessors and not self._send_ordering_hedges(link, predecessors):
                     return
             frame = self._select_frame(link.name, queue)
+            unsendable_writes = [pending for pending in frame if not pending.call.try_bind_key(link)]
+            if unsendable_writes:
+                self._drop_queued_write(unsendable_writes[0])
+                continue
             if not link.send(b"".join(frame.values())):
                 return
             self._on_frame_sent(link, frame)
+
+    def _drop_queued_write(self, pending: PendingCall) -> None:
+        """Give up an attempt or hedge whose link has another access key than the write's unsettled attempts."""
+        if pending.state == HEDGE_QUEUED:
+            pending.transition(WITHDRAW)
+        else:
+            self._complete_call(pending, Uncertain(KEY_CHANGED_MESSAGE))
 
     def _send_ordering_hedges(self, link: Link, writes: list[PendingCall]) -> bool:
         """Send a hedge of each write, whatever its state, ahead of the queue. Returns False if the link is full."""
         now = now_ms()
         for write in writes:
             hedge = write.call.start_ordering_hedge(link.endpoint, now)
-            if hedge is not None:
-                if write.state == HEDGE_QUEUED:
-                    # A call remembers only its last hedge.
-                    write.transition(WITHDRAW)
+            if hedge is not None and write.state == HEDGE_QUEUED:
+                # A call remembers only its last hedge.
+                write.transition(WITHDRAW)
+            if hedge is not None and write.call.try_bind_key(link):
                 if not link.send(hedge.body):
                     return False
                 write.call.on_hedge_sent(now)
@@ -322,10 +340,12 @@ class Multiplexer:
     # ---------------------------------------------------------------- replies
 
     def receive(self, link: Link) -> bool:
-        """Process the replies that have arrived on a link. Returns whether none is left."""
+        """Process the replies that have arrived on a link. Returns whether none is left. May close the link."""
         for _ in range(MAX_FRAMES_PER_RECEIVE):
             body = link.receive()
             if body is None:
+                if link.name in self._draining_links:
+                    self._replace_if_drained(link)
                 return True
             link.record_response(now_ms())
             try:
@@ -334,6 +354,12 @@ class Multiplexer:
                 # No node is at this endpoint. The attempts time out, and the next endpoint gets them.
                 continue
         return False
+
+    def _replace_if_drained(self, link: Link) -> None:
+        """Replace a link once that loses no response. A write would be uncertain without it, but a lock is retried."""
+        if not link.is_lost and not any(call.is_in_flight_on(link) for call in self._prompt_calls.values()):
+            with suppress(Rejected):  # the process cannot open another socket
+                self._prepare_link(link.name, math.inf, now_ms())
 
     def _deliver_replies(self, body: bytes, now: float) -> None:
         for reply in unpack_replies(body):

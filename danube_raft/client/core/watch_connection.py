@@ -36,7 +36,7 @@ from danube_raft.client.core.link import (
 from danube_raft.client.core.watch_check import WatchCheck
 from danube_raft.client.core.watch_protocol import WatchProtocol
 from danube_raft.client.record import Event
-from danube_raft.errors import ClusterIdMismatch, Overloaded
+from danube_raft.errors import ClusterIdMismatch, Overloaded, Unauthenticated
 from danube_raft.wire import codec
 from danube_raft.wire.client import REPLY_REQUEST_ID, unpack_replies
 from danube_raft.wire.records import WireEvent
@@ -371,6 +371,8 @@ class WatchConnection:
                     unaccounted_frame_bytes = protocol.receive(reply, unaccounted_frame_bytes, now_ms())
             except codec.Malformed:
                 protocol.on_disconnect(now_ms())
+            if isinstance(protocol.error, Unauthenticated) and link.find_new_key():
+                protocol.on_new_key(now_ms())
 
             if not protocol.ready_revisions:
                 # The frame may have been one megabyte of a large revision, with more frames already waiting.

@@ -285,6 +285,11 @@ class WatchProtocol:
 
         self._back_off(now)
 
+    def on_new_key(self, now: float) -> None:
+        """Withdraw the error Unauthenticated, because the key file has another access key. Subscribe again with it."""
+        self.error = None
+        self.on_disconnect(now)
+
     def on_socket_shortage(self, now: float) -> None:
         """Record that the process could not open a connection, which says nothing about a node. Retry at `retry_at`."""
         self.has_node_replied = False

@@ -19,7 +19,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import zmq
 
-from danube_raft.client.core.call import Attempt, Call
+from danube_raft.client.core.call import KEY_CHANGED_MESSAGE, Attempt, Call
 from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure
 from danube_raft.client.core.link import BYPASS_LINK_PREFIX, Connector, Link, now_ms, poll_timeout_ms
 from danube_raft.client.core.multiplexer import Multiplexer
@@ -28,7 +28,7 @@ from danube_raft.client.runtime.claim_lock import ClaimLock
 from danube_raft.client.runtime.poller import new_poller
 from danube_raft.client.runtime.shield import run_shielded
 from danube_raft.client.sync.permits import WritePermits
-from danube_raft.errors import DanubeRaftError, Rejected
+from danube_raft.errors import DanubeRaftError, Rejected, Uncertain
 from danube_raft.wire import codec
 from danube_raft.wire.client import unpack_replies
 
@@ -148,7 +148,7 @@ class Channel:
             attempt = call.next_attempt(now_ms())
             if attempt is not None:
                 try:
-                    is_sent = self._send(attempt)
+                    is_sent = self._send(call, attempt)
                 except Rejected as error:
                     raise call.classify_local_error(error) from None
                 if is_sent:
@@ -175,7 +175,7 @@ class Channel:
 
         while call.result is None and now_ms() < call.wait_until:
             link = self._links.get(hedge.endpoint)
-            if link is None:
+            if link is None or link.has_old_key or not call.try_bind_key(link):
                 return
             if link.is_connected and link.send(hedge.body):
                 link.expect_response(call.response_due_at(now_ms()))
@@ -183,14 +183,16 @@ class Channel:
                 return
             self._poll_replies(call, hedge.endpoint)
 
-    def _send(self, attempt: Attempt) -> bool:
+    def _send(self, call: Call, attempt: Attempt) -> bool:
         """Send a request. Returns False if the connection is refused, or not established in time."""
         link = self._links.get(attempt.endpoint)
-        is_usable = link is not None and not link.needs_replacement(attempt.min_active_at)
-        if link is not None and is_usable and link.send(attempt.body):
+        is_usable = link is not None and not link.has_old_key and not link.needs_replacement(attempt.min_active_at)
+        if link is not None and is_usable and call.try_bind_key(link) and link.send(attempt.body):
             return True
         if link is None or not is_usable or link.is_lost:
             link = self._open_link(attempt.endpoint)
+        if not call.try_bind_key(link):
+            raise Uncertain(KEY_CHANGED_MESSAGE)
         return link.wait_connected(attempt.connect_deadline) and link.send(attempt.body)
 
     def _open_link(self, link_name: str) -> Link:

@@ -39,12 +39,14 @@ class VirtualSelector(selectors.SelectSelector):
 class ModelLink:
     """A connection to a node that serves one queue at a fixed rate, even while the application blocks its loop."""
 
-    is_connected, is_lost = True, False
+    is_connected, is_lost, has_old_key = True, False, False
     response_due_at = math.inf
     _probe = None
     expect_response = link.Link.expect_response
     record_response = link.Link.record_response
     is_mute = link.Link.is_mute
+    _curve_key = None
+    has_same_key = link.Link.has_same_key
     needs_replacement = link.Link.needs_replacement
 
     def __init__(self, endpoint, service_ms, on_readable):

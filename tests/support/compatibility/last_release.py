@@ -30,6 +30,9 @@ PYTHON_TESTS = (
 TEST_REWRITES = {
     r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n",
     r"(service_ms, on_readable\):\s+)self.endpoint = ": r"\1self.name = self.endpoint = ",  # a model of `Link`
+    r"\n    is_connected, is_lost = True, False\n": (  # the same model
+        r"\g<0>    has_old_key, has_same_key = False, lambda *_: True\n"
+    ),
     r"_next_attempt\(self, now\)": "_next_attempt(*arguments)",  # a wrapper of a method of `Call`
 }
 """Patterns and replacements for the release's tests, which forbid new public names, and may use internal modules."""
@@ -71,6 +74,7 @@ EXCEPTIONS = {
         "tests/client/test_released_pickles.py": "it loads pickles of 0.3.0 and older",
         "tests/client/sync/test_loop_fallback.py": "its plain callbacks use the event loop, which the guide rules out",
         "tests/client/test_public_names.py::test_store_has_expected": "it requires `enable_user_copies`",
+        "tests/client/test_access_keys.py::test_store_reloads_key_file": "it forbids the rotation of an access key",
         _TUTORIAL_TEST: "it forbids the table of authors in the preview of `restore`",
     },
     ("0.11.0", "rust"): {
