@@ -1,4 +1,4 @@
-"""The prompt with which a command confirms a destructive change, and the option that skips it."""
+"""The prompt that confirms a destructive change, the option that skips it, and `--dry-run`."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from .options import option_without_env
 from .output import fail
 
 YesOption = Annotated[bool, option_without_env(None, "Do not ask for confirmation.", "--yes", "-y")]
+DryRunOption = Annotated[bool, option_without_env(None, "List every change and write nothing.", "--dry-run")]
 
 
 def confirm_changes(refusal: str) -> None:

@@ -28,10 +28,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from danube_raft.errors import PermissionDenied
+from danube_raft.errors import InvalidArgument, PermissionDenied
 from danube_raft.text_encoding import decode_text
 from danube_raft.wire import client as wire
 
+from ..confirmation import DryRunOption
 from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency, suggest_stale_option
 from ..exit_codes import FAILED, NOT_FOUND
 from ..json_text import (
@@ -73,6 +74,7 @@ from ..output import (
     show_records,
     show_result,
     value_to_json,
+    warn,
 )
 from ..progress import ProgressBar
 
@@ -411,6 +413,7 @@ def delete(
             help="Let --prefix delete more than `delete_max_keys` keys, in several revisions that readers can see.",
         ),
     ] = False,
+    dry_run: DryRunOption = False,
 ) -> None:
     """Delete a key, or all keys with a prefix.
 
@@ -419,8 +422,39 @@ def delete(
     if in_steps and not prefix:
         raise typer.BadParameter("--in-steps needs --prefix")
     with settings.store() as store:
+        if dry_run:
+            _preview_delete(store, key, prefix, in_steps, settings.format())
+            return
         removed_count = _delete_prefix(store, key, in_steps) if prefix else store.delete(key)
     show_result(settings.format(), {"removed": removed_count}, str(removed_count))
+
+
+def _preview_delete(store: MetadataStore, key: str, is_prefix: bool, in_steps: bool, output_format: Format) -> None:
+    from danube_raft.client.transaction import Key, Prefix
+    from danube_raft.config.settings import Config
+    from danube_raft.wire.client import validate_before_sending
+    from danube_raft.wire.key_operations import DeleteOp, DeletePrefixOp
+
+    from ..migrate.dry_run import RESERVED_KEY_MESSAGE, check_steps, find_reserved_keys, show_changes
+
+    op = DeletePrefixOp(prefix=key) if is_prefix else DeleteOp(key=key)
+    validate_before_sending(op.declaration.name, op.to_wire())
+    check_steps(store, [Prefix(key).delete() if is_prefix else Key(key).delete()])
+    if is_prefix:
+        pages = store.pages(key, keys_only=True, consistency="linearizable")
+        keys = [record.key for record in chain.from_iterable(pages)]
+        reserved_keys = find_reserved_keys(store, keys)
+        keys = [listed_key for listed_key in keys if listed_key not in reserved_keys]
+    elif find_reserved_keys(store, [key]):
+        raise InvalidArgument(RESERVED_KEY_MESSAGE)
+    else:
+        keys = [] if store.get(key, consistency="linearizable") is None else [key]
+
+    show_changes(output_format, {"delete": keys}, {"removed": len(keys)})
+    # No node reports its own limit.
+    default_limit = Config().delete_max_keys
+    if len(keys) > default_limit and not in_steps:
+        warn(f"the delete needs --in-steps, unless the nodes have a higher delete_max_keys than {default_limit:,}")
 
 
 def _delete_prefix(store: MetadataStore, prefix: str, in_steps: bool) -> int:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
+from ..confirmation import DryRunOption
 from ..exit_codes import FAILED
 from ..options import (
     Settings,
@@ -25,6 +26,7 @@ from .omissions import SKIP_OPTION, SkipUnsupportedOption, fail_for_omissions
 
 if TYPE_CHECKING:
     from .dump_format import Dump
+    from .preview import KeysByAction
 
 
 @with_settings(timeout="30s")
@@ -56,6 +58,7 @@ def import_(
         bool, typer.Option("--empty-values", help="Accept a file in which no key has a value.")
     ] = False,
     identity: IdentityOption = None,
+    dry_run: DryRunOption = False,
 ) -> None:
     """Import keys from etcd or another cluster.
 
@@ -74,14 +77,16 @@ def import_(
     """
     from danube_raft.errors import InvalidArgument
 
-    from . import dump_format, dump_import
+    from . import dump_format
 
     if from_etcd is not None:
         if file is not None or lease_ttl is not None:
             raise typer.BadParameter(
                 "--from-etcd takes no file and no --lease-ttl, because it copies keys and leases from etcd"
             )
-        _import_from_etcd(settings, from_etcd, follow, skip_unsupported)
+        if follow and dry_run:
+            raise typer.BadParameter("use --follow or --dry-run, not both")
+        _import_from_etcd(settings, from_etcd, follow, skip_unsupported, dry_run)
     if file is None or follow:
         raise typer.BadParameter(
             "--follow requires --from-etcd" if follow else "specify a file or --from-etcd HOST:PORT"
@@ -105,29 +110,46 @@ def import_(
                 f"import them, or {SKIP_OPTION} to leave them out"
             )
 
-        with settings.store(raw=True) as store, warn_if_incomplete("import"):
-            if dump.entries:
-                dump.reject_oversized_entries(dump_format.read_request_limit(store.status()))
-            dump_import.reconcile_counters(store, dump)
-            progress.start_phase("importing", len(dump.entries), "keys")
-            dump_import.write_entries(store, dump, ttl_ms, progress)
-        if dump.counters:
-            progress.start_phase("advancing counters")
-            counters.advance_counters(settings, dump.counters)
+        planned_changes = None
+        if dry_run:
+            planned_changes = _plan_dump(settings, dump, progress)
+        else:
+            _write_dump(settings, dump, ttl_ms, progress)
 
-    _print_summary(dump, len(keys_without_ttl), settings.format())
+    _print_summary(dump, len(keys_without_ttl), settings.format(), planned_changes)
     # etcd has no counters.
     unproven_keys = set() if dump.is_from_etcdctl else dump.possible_counters & dump.entries.keys()
     if unproven_keys:
         warn(
-            f"imported as ordinary keys, because the file does not mark them as counters: {len(unproven_keys):,}, such "
-            f"as {min(map(format_key, unproven_keys))}. To import /counters/NAME as a counter, delete the key, run "
-            "`danube-raft next-id NAME`, and import the file again"
+            f"{'would be ' if dry_run else ''}imported as ordinary keys, because the file does not mark them as "
+            f"counters: {len(unproven_keys):,}, such as {min(map(format_key, unproven_keys))}. To import "
+            "/counters/NAME as a counter, delete the key, run `danube-raft next-id NAME`, and import the file again"
         )
     omitted_count = len(dump.rejected_keys) + len(dump.users) + dump.lock_key_count + len(unproven_keys)
-    fail_for_omissions(omitted_count, skip_unsupported)
+    fail_for_omissions(omitted_count, skip_unsupported, dry_run)
     if dump.missing_key_count:
         raise typer.Exit(FAILED)
+
+
+def _write_dump(settings: Settings, dump: Dump, ttl_ms: int | None, progress: ProgressBar) -> None:
+    from . import dump_import
+
+    with settings.store(raw=True) as store, warn_if_incomplete("import"):
+        dump_import.reject_unwritable_keys(store, dump)
+        progress.start_phase("importing", len(dump.entries), "keys")
+        dump_import.write_entries(store, dump, ttl_ms, progress)
+    if dump.counters:
+        progress.start_phase("advancing counters")
+        counters.advance_counters(settings, dump.counters)
+
+
+def _plan_dump(settings: Settings, dump: Dump, progress: ProgressBar) -> KeysByAction:
+    from . import dump_import, preview
+
+    progress.start_phase("comparing")
+    with settings.store(raw=True) as store:
+        dump_import.reject_unwritable_keys(store, dump)
+        return preview.plan_dump_import(store, dump)
 
 
 def _read_dump(file: str, identity_file: str | None) -> bytes:
@@ -144,21 +166,28 @@ def _read_dump(file: str, identity_file: str | None) -> bytes:
     return data if chunks is None else b"".join(chunks)
 
 
-def _import_from_etcd(settings: Settings, addresses: str, follow: bool, skip_unsupported: bool) -> NoReturn:
+def _import_from_etcd(
+    settings: Settings, addresses: str, follow: bool, skip_unsupported: bool, dry_run: bool
+) -> NoReturn:
     """Import from a running etcd."""
     from .etcd_server import EtcdRequestError
     from .live_import import import_from_etcd
+    from .preview import preview_etcd_import
 
     try:
-        omitted_count = import_from_etcd(settings, addresses, follow)
+        omitted_count = (
+            preview_etcd_import(settings, addresses) if dry_run else import_from_etcd(settings, addresses, follow)
+        )
     except EtcdRequestError as error:
         fail(f"etcd: {error}", FAILED)
-    fail_for_omissions(omitted_count, skip_unsupported)
+    fail_for_omissions(omitted_count, skip_unsupported, dry_run)
     raise typer.Exit
 
 
-def _print_summary(dump: Dump, no_ttl_count: int, output_format: Format) -> None:
-    """Print how many keys were imported and which were skipped."""
+def _print_summary(dump: Dump, no_ttl_count: int, output_format: Format, planned_changes: KeysByAction | None) -> None:
+    """Print how many keys were imported, or the changes of a dry run, and which keys were skipped."""
+    from .dry_run import show_changes
+
     rejected = {key if isinstance(key, str) else format_key(key): reason for key, reason in dump.rejected_keys.items()}
     fields = {
         "imported": len(dump.entries) + len(dump.counters),
@@ -175,8 +204,10 @@ def _print_summary(dump: Dump, no_ttl_count: int, output_format: Format) -> None
         "users": "skipped, because they are users: {}; add them with `danube-raft user add`",
         "missing": "missing from the file: {} of the keys that were found; was it created with --limit?",
     }
-    lines = [f"imported: {fields['imported']}"]
-    lines += [text.format(fields[name]) for name, text in message_templates.items() if fields[name]]
+    lines = [text.format(fields[name]) for name, text in message_templates.items() if fields[name]]
     lines += [f"refused {escape_controls(key)}: {reason}" for key, reason in rejected.items()]
+    if planned_changes is not None:
+        show_changes(output_format, planned_changes, fields, lines)
+        return
     row = [*list(fields.values())[:-1], len(rejected)]
-    show(output_format, fields, column_headers(fields), [row], lines)
+    show(output_format, fields, column_headers(fields), [row], [f"imported: {fields['imported']}", *lines])

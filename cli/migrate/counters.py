@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from danube_raft.wire.arguments import COUNTERS_PREFIX
 
 from ..options import Settings
+
+if TYPE_CHECKING:
+    from danube_raft.client.sync.store import MetadataStore
 
 
 def advance_counters(settings: Settings, counters: dict[str, int]) -> None:
@@ -13,7 +18,11 @@ def advance_counters(settings: Settings, counters: dict[str, int]) -> None:
         return
     with settings.store() as store:
         for name, target_value in counters.items():
-            record = store.get(COUNTERS_PREFIX + name, consistency="linearizable")
-            current_value = 0 if record is None else int(record.raw or 0)
-            if current_value < target_value:
+            if is_counter_below(store, name, target_value):
                 store.advance_counter(name, target_value)
+
+
+def is_counter_below(store: MetadataStore, name: str, target_value: int) -> bool:
+    """Whether the named counter has to advance to reach the value."""
+    record = store.get(COUNTERS_PREFIX + name, consistency="linearizable")
+    return (0 if record is None else int(record.raw or 0)) < target_value

@@ -18,6 +18,7 @@ from danube_raft.wire.byte_key import has_prefix, to_key
 from danube_raft.wire.limits import MAX_LEASES_PER_COMMAND
 from danube_raft.wire.lock_keys import ends_with_lease_id
 
+from .dump_format import read_request_limit
 from .key_kinds import find_counters, reveals_counter
 from .revision_order import KeyChange, is_queue_item, ordering_group, plan_order_preserving_writes, split_into_batches
 
@@ -31,7 +32,14 @@ RENEWALS_PER_TTL = 3
 """Renewals per TTL while a file is imported."""
 
 
-def reconcile_counters(store: MetadataStore, dump: Dump) -> None:
+def reject_unwritable_keys(store: MetadataStore, dump: Dump) -> None:
+    """Reject the keys of the dump that this cluster cannot take. Writes nothing."""
+    if dump.entries:
+        dump.reject_oversized_entries(read_request_limit(store.status()))
+    _reconcile_counters(store, dump)
+
+
+def _reconcile_counters(store: MetadataStore, dump: Dump) -> None:
     """Reject the keys that are counters in only one of the file and this cluster.
 
     If the file does not show what a key was, the counter of that name in this cluster is advanced.

@@ -33,6 +33,8 @@ _MAX_CHANGES_PER_COMMIT = MAX_BATCH_STEPS - 1
 """The remaining step updates the import record."""
 
 _IMPORT_RECORD_PREFIX = RECORD_PREFIX.encode()
+KEY_REJECTIONS = (InvalidArgument, PermissionDenied, RequestTooLarge, TooManyOperations)
+"""The errors for which a key is left out, and the copy continues."""
 
 
 class KeyCopy:
@@ -153,7 +155,7 @@ class KeyCopy:
         except LeaseNotFound:
             self.leases.has_lease_expired_locally = True
             self.leases.renew()
-        except (InvalidArgument, PermissionDenied, RequestTooLarge, TooManyOperations) as error:
+        except KEY_REJECTIONS as error:
             # One rejected change fails the whole transaction, so each change is retried alone.
             if len(batch) > 1:
                 for change in batch:

@@ -39,7 +39,7 @@ Beyond this limit the oldest ranges are not stored, and a later run keeps their 
 class ImportRecord:
     """The revisions of this cluster that imports from one etcd have created."""
 
-    def __init__(self, source: EtcdSource, store: MetadataStore) -> None:
+    def __init__(self, source: EtcdSource, store: MetadataStore, dry_run: bool = False) -> None:
         self._store = store
         self._key = f"{RECORD_PREFIX}{source.cluster_id():x}"
         self._cluster_id = str(store.status()["cluster_id"])
@@ -50,7 +50,8 @@ class ImportRecord:
         self._is_persisted = True
         try:
             self._load()
-            self.commit([])
+            if not dry_run:
+                self.commit([])
         except PermissionDenied:
             self._is_persisted = False
 

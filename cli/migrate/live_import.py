@@ -30,6 +30,8 @@ from .lease_copy import LeaseCopy
 from .user_copy import UserCopy
 
 if TYPE_CHECKING:
+    from danube_raft.client.sync.store import MetadataStore
+
     from ..options import Settings
     from .revision_order import KeyChange
 
@@ -239,6 +241,12 @@ class ImportReport:
             print_line(f"keys that etcd does not have: {local_only_count}; they were kept")
 
 
+def reject_own_cluster(source: EtcdSource, store: MetadataStore) -> None:
+    """Raise EtcdRequestError if the source is the destination."""
+    if source.cluster_id() == store.status()["cluster_id"]:
+        raise EtcdRequestError("cannot import: the source is this cluster itself, or a copy of it")
+
+
 def import_from_etcd(settings: Settings, addresses: str, follow: bool) -> int:
     """Copy the etcd at these addresses, and `follow` it until Ctrl-C. Returns the number of omissions."""
     with (
@@ -246,9 +254,7 @@ def import_from_etcd(settings: Settings, addresses: str, follow: bool) -> int:
         settings.store(raw=True) as store,
         LeaseCopy(source, store) as lease_copy,
     ):
-        if source.cluster_id() == store.status()["cluster_id"]:
-            raise EtcdRequestError("cannot import: the source is this cluster itself, or a copy of it")
-
+        reject_own_cluster(source, store)
         progress = ProgressBar("copying")
         key_copy = KeyCopy(source, store, lease_copy, progress)
         user_copy = UserCopy(source, store)

@@ -14,10 +14,11 @@ SkipUnsupportedOption = Annotated[
 ]
 
 
-def fail_for_omissions(omitted_count: int, skip_unsupported: bool) -> None:
+def fail_for_omissions(omitted_count: int, skip_unsupported: bool, dry_run: bool = False) -> None:
     """Exit with an error if keys, users or roles were left out. The caller has already reported them."""
     if omitted_count and not skip_unsupported:
+        verb = "would be" if dry_run else "is"
         fail(
-            f"the copy is incomplete: {omitted_count:,} left out, as reported. To accept that, pass {SKIP_OPTION}",
+            f"the copy {verb} incomplete: {omitted_count:,} left out, as reported. To accept that, pass {SKIP_OPTION}",
             FAILED,
         )

@@ -40,7 +40,8 @@ RolesByUser = dict[str, frozenset[str]]
 class UserCopy:
     """Copies the users and roles of one etcd, once or repeatedly."""
 
-    def __init__(self, source: EtcdClient, store: MetadataStore) -> None:
+    def __init__(self, source: EtcdClient, store: MetadataStore, dry_run: bool = False) -> None:
+        self._dry_run = dry_run
         self._source = source
         self._store = store
         self._written_roles: PermissionsByRole = {}
@@ -141,12 +142,12 @@ class UserCopy:
 
         copied_users = self._reconcile("user", desired_users, local_users, self._written_users, self._change_user)
         current_users = store.users()
+        existing_names = {*current_users, *copied_users}
+        names_with_password = {name for name, user in current_users.items() if user.get("has_password")}
         return {
             "users": copied_users,
             "roles": copied_roles,
-            "need_password": [
-                name for name in users if name in current_users and not current_users[name].get("has_password")
-            ],
+            "need_password": [name for name in users if name in existing_names and name not in names_with_password],
         }
 
     def _reconcile(
@@ -173,7 +174,8 @@ class UserCopy:
                     self._skip_reasons[f"{kind} {name}"] = "it exists here and differs from etcd's, so it was kept"
                     continue
                 try:
-                    apply_change(name, old_grants, new_grants)
+                    if not self._dry_run:
+                        apply_change(name, old_grants, new_grants)
                 except InvalidArgument as error:
                     self._skip_reasons[f"{kind} {name}"] = f"it is missing or incomplete here: {error.message}"
                     continue

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from ..confirmation import YesOption
+from ..confirmation import DryRunOption, YesOption
 from ..migrate.omissions import SkipUnsupportedOption
 from ..options import (
     Settings,
@@ -55,7 +55,7 @@ def restore(
         ),
     ] = None,
     skip_unsupported: SkipUnsupportedOption = False,
-    dry_run: Annotated[bool, option_without_env(None, "List every change and write nothing.", "--dry-run")] = False,
+    dry_run: DryRunOption = False,
     yes: YesOption = False,
 ) -> None:
     """Restore keys from an earlier revision or a backup.
