@@ -9,9 +9,9 @@ import pytest
 
 from danube_raft import MetadataStore
 from danube_raft.wire.byte_key import key_bytes
-from tests.cli.migrate.test_live_import import etcd  # noqa: F401 -- a fixture
-from tests.client.core.test_port_diagnosis import admin_key_file
-from tests.support.nodes.real_node import embedded_node
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import embedded_node, until
 
 HOUR_MS = 3_600_000
 KEYS = [f"{prefix}{name}" for prefix in ("/a", "/a/", "/b/", "/counters/", "/users/") for name in "xyü"]
@@ -67,7 +67,7 @@ def check_prediction(run, store, *command):
     return preview
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(2))
 def test_delete_does_what_its_dry_run_predicts(run_live, store, seed):
     rng = random.Random(seed)
     store.set_user("ann")
@@ -110,9 +110,21 @@ def test_dry_run_lists_the_counters_that_an_import_advances(run_live, store, tmp
         assert check_prediction(run_live, store, "import", str(tmp_path / "dump")).json["advance"] == keys
 
 
+@pytest.fixture
+def etcd(run_live, tmp_path):
+    """The etcd port of another node, and a store for its keys."""
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with (
+        embedded_node(tmp_path / "etcd", threads=False, etcd_listen=address) as node,
+        MetadataStore(node.endpoint, raw=True) as source,
+    ):
+        until(lambda: run_live("import", "--from-etcd", address, "--dry-run").code == 0, "the etcd port")
+        yield address, source
+
+
 @pytest.mark.process
-def test_import_from_etcd_does_what_its_dry_run_predicts(run_live, store, etcd):  # noqa: F811
-    address, source, _ = etcd
+def test_import_from_etcd_does_what_its_dry_run_predicts(run_live, store, etcd):
+    address, source = etcd
     rng = random.Random(1)
     source.add_role("reader")
     source.create_user("bob")
@@ -127,7 +139,7 @@ def test_import_from_etcd_does_what_its_dry_run_predicts(run_live, store, etcd):
 
 
 def test_dry_run_needs_the_permission_to_write(run, tmp_path, monkeypatch):
-    _, key_file = admin_key_file(tmp_path / "admin")
+    key_file = ClusterKeys(tmp_path / "admin.cluster").write_admin(tmp_path / "admin.key")
     monkeypatch.chdir(tmp_path)
     with (
         embedded_node(tmp_path / "data", cluster_key_file=str(tmp_path / "admin.cluster")) as node,

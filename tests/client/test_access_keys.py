@@ -273,6 +273,26 @@ def test_write_in_flight_is_uncertain_after_access_key_removal(secure_node, open
             store.get("/a")
 
 
+def test_write_that_may_be_applied_is_not_sent_with_the_new_key(open_store, tmp_path):
+    """The nodes would not recognize it as a duplicate."""
+    path = write_key_file(tmp_path / "user.key", key_line(OLD_SECRET))
+
+    def rotate_without_response(_request):
+        write_key_file(path, key_line(OLD_SECRET, UNKNOWN_USER_SECRET))
+        node.authorized_keys = {credentials.public_key(UNKNOWN_USER_SECRET)}
+        node._close_port()
+        node._open_port()
+
+    with (
+        FakeNode(secrets=[OLD_SECRET], authorized_keys=[credentials.public_key(BROKER_SECRET)]) as node,
+        open_store(node.endpoint, key_file=path, timeout_ms=1_000) as store,
+    ):
+        node.script.append(rotate_without_response)
+        with pytest.raises(errors.Uncertain):
+            store.put("/a", 1)
+        assert len(node.requests_for("put")) == 1
+
+
 def test_access_key_argument_overrides_env_which_overrides_default_file(tmp_path, monkeypatch):
     """An empty path selects no access key."""
     monkeypatch.setattr(keyring, "DEFAULT_KEY_FILE", str(tmp_path / "key"))

@@ -11,10 +11,8 @@ import pytest
 from danube_raft import AsyncMetadataStore, MetadataStore, errors
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.wire import credentials
-from tests.client.core.test_port_diagnosis import admin_key_file
-from tests.client.test_access_keys import BROKER_SECRET, OLD_SECRET, UNKNOWN_USER_SECRET, key_line, write_key_file
 from tests.support.client.blocking_store import BlockingStore, BlockingWrapper
-from tests.support.client.fake_node import FakeNode
+from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.nodes.real_node import embedded_node, until
 
 LIMIT_MS = 20_000
@@ -41,7 +39,10 @@ class RotatingUser:
         self._holders.append(f"host{number}")
         self.admin.add_user_key(self.name, self._holders[-1], credentials.public_key(secret))
         line = credentials.encode_key_line(self._admin_key._replace(secret=secret))
-        write_key_file(path.with_suffix(".new"), line).replace(path)
+        new_path = path.with_suffix(".new")
+        new_path.touch(0o600)
+        new_path.write_text(line)
+        new_path.replace(path)
 
     def remove_oldest_key(self):
         assert self.admin.remove_user_key(self.name, self._holders.pop(0)) == 1
@@ -54,7 +55,7 @@ class RotatingUser:
 @pytest.fixture(scope="module")
 def secured_node(tmp_path_factory):
     directory = tmp_path_factory.mktemp("rotation")
-    _, key_file = admin_key_file(directory / "admin")
+    key_file = ClusterKeys(directory / "admin.cluster").write_admin(directory / "admin.key")
     with (
         embedded_node(directory / "data", cluster_key_file=str(directory / "admin.cluster")) as node,
         MetadataStore(node.endpoint, key_file=key_file, timeout_ms=LIMIT_MS) as admin,
@@ -174,26 +175,6 @@ def test_concurrent_tasks_apply_each_write_once(user):
             await asyncio.gather(rotations, *(write(f"{user.prefix}{number}", rotations) for number in range(20)))
 
     asyncio.run(write_during_rotations())
-
-
-def test_write_that_may_be_applied_is_not_sent_with_the_new_key(open_store, tmp_path):
-    """The nodes would not recognize it as a duplicate."""
-    path = write_key_file(tmp_path / "user.key", key_line(OLD_SECRET))
-
-    def rotate_without_response(_request):
-        write_key_file(path, key_line(OLD_SECRET, UNKNOWN_USER_SECRET))
-        node.authorized_keys = {credentials.public_key(UNKNOWN_USER_SECRET)}
-        node._close_port()
-        node._open_port()
-
-    with (
-        FakeNode(secrets=[OLD_SECRET], authorized_keys=[credentials.public_key(BROKER_SECRET)]) as node,
-        open_store(node.endpoint, key_file=path, timeout_ms=1_000) as store,
-    ):
-        node.script.append(rotate_without_response)
-        with pytest.raises(errors.Uncertain):
-            store.put("/a", 1)
-        assert len(node.requests_for("put")) == 1
 
 
 def test_relative_path_from_the_environment_follows_a_symlink_swap_after_chdir(user, open_store, tmp_path, monkeypatch):
