@@ -222,3 +222,29 @@ async def test_cancelled_and_expiring_waits_keep_lock_exclusive_and_leave_no_key
             await wait_for_count(client, "/plan/", 0)
         assert len(tokens) > 5
         assert tokens == sorted(set(tokens))
+
+
+@pytest.mark.process
+async def test_lock_that_is_closed_without_permission_leaves_no_key_once_it_returns(danube_secure_cluster):
+    cluster = danube_secure_cluster
+    async with (
+        AsyncMetadataStore(cluster.endpoints, key_file=cluster.key_file) as admin,
+        AsyncMetadataStore(cluster.endpoints, key_file=cluster.add_user("broker", write="/plan")) as client,
+        client.lease() as first,
+        client.lease() as second,
+    ):
+        for _ in range(2):
+            with pytest.raises(errors.PermissionDenied):
+                await client.lock("/forbidden", lease=first, wait_ms=5_000).open()
+
+        holder = await client.lock("/plan", lease=first).open()
+        waiter = asyncio.create_task(client.lock("/plan", lease=second).open())
+        await wait_for_count(admin, "/plan/", 2)
+        await admin.set_user("broker", write="/other")
+        waiter.cancel()
+        await asyncio.wait([waiter])
+        await holder.aclose()
+        assert await admin.count("/plan/") == 2
+
+        await admin.set_user("broker", write="/plan")
+        await wait_for_count(admin, "/plan/", 0)

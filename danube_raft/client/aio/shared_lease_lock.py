@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from contextlib import suppress
 from operator import index
 from typing import Any
 
@@ -161,8 +160,8 @@ class SharedLeaseLock(AsyncLock):
             try:
                 if token := self._token or await self._settle_token():
                     await self._send(operation.unlock(self._key, token))
-            except (InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge):
-                # The key cannot exist, or the lease cannot be renewed with it.
+            except (InvalidArgument, LeaseNotFound, RequestTooLarge):
+                # The key cannot exist.
                 pass
             except DanubeRaftError:
                 return False
@@ -174,10 +173,15 @@ class SharedLeaseLock(AsyncLock):
 
     async def _settle_token(self) -> int:
         """Join the queue unless the key exists, and return its fencing token. Returns 0 if there is no key."""
-        with suppress(InvalidArgument, NoSpace):
+        try:
             joined = await self._send(operation.lock(self._name, self._id, 0, self._encoded_value))
-            return joined.fencing_token
-
-        request = operation.get(self._store._codec, self._key, None)
-        record = await self._store._send(request, LINEARIZABLE, cluster_id=self._cluster_id)
-        return 0 if record is None else record.create_revision
+        except PermissionDenied:
+            # The key may be older than the denial, and the permission may return before the lease is lost.
+            if self._key in await self._send(operation.lease_keys(self._id)):
+                raise
+            return 0
+        except (InvalidArgument, NoSpace):
+            request = operation.get(self._store._codec, self._key, None)
+            record = await self._store._send(request, LINEARIZABLE, cluster_id=self._cluster_id)
+            return 0 if record is None else record.create_revision
+        return joined.fencing_token
