@@ -1,7 +1,7 @@
 """Followers observe an election, and the leader publishes values."""
 
 import threading
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, suppress
 
 import pytest
 
@@ -61,6 +61,41 @@ def test_observer_lists_again_after_compaction_and_outage(danube_store, monkeypa
         leader.proclaim("skipped")
         leader.proclaim("latest")
         assert next(leaders).value == "latest"
+
+
+def test_observer_pauses_between_failing_watches_until_its_client_is_closed(danube_node, monkeypatch):
+    steps = []
+
+    def fail(_watch):
+        steps.append("watch")
+        assert len(steps) < 4, "the observer does not pause"
+        raise errors.Overloaded
+
+    def pause(_duration_ms):
+        steps.append("pause")
+        if len(steps) == 4:
+            store.close()
+
+    monkeypatch.setattr(Watch, "changes", fail)
+    monkeypatch.setattr("danube_raft.client.sync.election.sleep_ms", pause)
+    with MetadataStore(danube_node.endpoint) as store:
+        assert list(store.election("/leader").observe()) == [None]
+    assert steps == ["watch", "pause"] * 2
+
+
+@pytest.mark.process
+def test_observer_with_local_reads_does_not_start_with_a_deposed_leader(danube_cluster):
+    follower = next(node for node in danube_cluster.nodes if node is not danube_cluster.leader())
+    with (
+        danube_cluster.store() as store,
+        MetadataStore(follower.config.client_address, consistency="stale", timeout_ms=2_000) as stale_store,
+    ):
+        with store.election("/leader").campaign("b1"):
+            until(lambda: stale_store.keys("/leader/"), "the replication")
+            danube_cluster.partition(follower)
+        # Like `leader`, the observer fails unless the client has discovered another node.
+        with suppress(errors.NoLeader, errors.Timeout), closing(stale_store.election("/leader").observe()) as leaders:
+            assert next(leaders) is None
 
 
 def test_closing_client_ends_waiting_observer(danube_node):

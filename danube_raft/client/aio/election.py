@@ -13,8 +13,10 @@ from danube_raft.client.aio.lease import AsyncLease, AsyncLock
 from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.aio.shared_lease_lock import create_lock
 from danube_raft.client.aio.watch import AsyncWatch
+from danube_raft.client.core.operation import empty_read
 from danube_raft.client.core.retry_policy import MAX_RETRY_BACKOFF_MS, RETRY_BACKOFF_MIN_MS, TRANSIENT_ERRORS
 from danube_raft.client.record import DELETE, Listing, Record, copy_record, find_lock_holder
+from danube_raft.errors import DanubeRaftError
 from danube_raft.wire.byte_key import to_plain_string
 from danube_raft.wire.client import LINEARIZABLE
 from danube_raft.wire.key_operations import RangeOp
@@ -67,6 +69,8 @@ class AsyncElection:
 
     async def _follow_leader(self) -> AsyncGenerator[Record | None, None]:
         """Yield the leader after each listing of the candidates, and after each revision that changes them."""
+        # The listings have the client's consistency level, and must not show a leader that was deposed before the call.
+        await self._store._call(empty_read(), LINEARIZABLE)
         listing: Listing[AsyncWatch] | None = await self._store.list_and_watch(f"{self.name}/")
         while listing is not None:
             candidates = {record.key: record for record in listing.records}
@@ -85,9 +89,14 @@ class AsyncElection:
     async def _list_again(self) -> Listing[AsyncWatch] | None:
         """List and watch the candidates as soon as a node responds. Returns None if the client is closed."""
         backoff_ms = RETRY_BACKOFF_MIN_MS
-        while not self._store._pool.owner.closed:
-            with suppress(*TRANSIENT_ERRORS):
-                return await self._store.list_and_watch(f"{self.name}/")
+        while True:
+            # The pause comes first, because watches may keep failing while listings succeed.
             await sleep_ms(backoff_ms)
+            try:
+                return await self._store.list_and_watch(f"{self.name}/")
+            except DanubeRaftError as error:
+                if self._store._pool.owner.closed:
+                    return None
+                if not isinstance(error, TRANSIENT_ERRORS):
+                    raise
             backoff_ms = min(2 * backoff_ms, MAX_RETRY_BACKOFF_MS)
-        return None

@@ -11,12 +11,14 @@ from collections.abc import Generator
 from contextlib import closing, suppress
 from typing import Any
 
+from danube_raft.client.core.operation import empty_read
 from danube_raft.client.core.retry_policy import MAX_RETRY_BACKOFF_MS, RETRY_BACKOFF_MIN_MS, TRANSIENT_ERRORS
 from danube_raft.client.record import DELETE, Listing, Record, copy_record, find_lock_holder
 from danube_raft.client.sync.channel import sleep_ms
 from danube_raft.client.sync.lease import Lease, Lock
 from danube_raft.client.sync.requests import StoreBase
 from danube_raft.client.sync.watch import Watch
+from danube_raft.errors import DanubeRaftError
 from danube_raft.wire.byte_key import to_plain_string
 from danube_raft.wire.client import LINEARIZABLE
 from danube_raft.wire.key_operations import RangeOp
@@ -69,6 +71,8 @@ class Election:
 
     def _follow_leader(self) -> Generator[Record | None, None, None]:
         """Yield the leader after each listing of the candidates, and after each revision that changes them."""
+        # The listings have the client's consistency level, and must not show a leader that was deposed before the call.
+        self._store._call(empty_read(), LINEARIZABLE)
         listing: Listing[Watch] | None = self._store.list_and_watch(f"{self.name}/")
         while listing is not None:
             candidates = {record.key: record for record in listing.records}
@@ -86,9 +90,14 @@ class Election:
     def _list_again(self) -> Listing[Watch] | None:
         """List and watch the candidates as soon as a node responds. Returns None if the client is closed."""
         backoff_ms = RETRY_BACKOFF_MIN_MS
-        while not self._store._pool.owner.closed:
-            with suppress(*TRANSIENT_ERRORS):
-                return self._store.list_and_watch(f"{self.name}/")
+        while True:
+            # The pause comes first, because watches may keep failing while listings succeed.
             sleep_ms(backoff_ms)
+            try:
+                return self._store.list_and_watch(f"{self.name}/")
+            except DanubeRaftError as error:
+                if self._store._pool.owner.closed:
+                    return None
+                if not isinstance(error, TRANSIENT_ERRORS):
+                    raise
             backoff_ms = min(2 * backoff_ms, MAX_RETRY_BACKOFF_MS)
-        return None
