@@ -54,7 +54,8 @@ class Gate:
     async def wait_until_open(self, arrived_at: float) -> None:
         """Wait until the bytes that arrived at this time may be forwarded."""
         loop = asyncio.get_running_loop()
-        while self.closed or loop.time() < arrived_at + self.delay_s:
+        # Only a delay depends on the clock, which the test may have replaced.
+        while self.closed or (self.delay_s and loop.time() < arrived_at + self.delay_s):
             release_at = None if self.closed else arrived_at + self.delay_s
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(release_at):
@@ -301,6 +302,7 @@ class Proxy:
         async def send() -> None:
             while True:
                 arrived_at, data = await queue.get()
+                await asyncio.sleep(len(data) / self._bytes_per_s)
                 await connection.link.gates[flow].wait_until_open(arrived_at)
                 if not data:
                     raise ConnectionResetError
@@ -312,11 +314,10 @@ class Proxy:
 
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(send())
-            data, arrived_at = b"some", 0.0
+            data = b"some"
             while data:
                 data = await reader.read(CHUNK_BYTES)
-                arrived_at = max(arrived_at, self._loop.time()) + len(data) / self._bytes_per_s
-                await queue.put((arrived_at, data))
+                await queue.put((self._loop.time(), data))
 
 
 def _abort(writer: asyncio.StreamWriter) -> None:

@@ -3,8 +3,10 @@
 An ineffective fault would let every test that relies on it pass vacuously, so each fault is verified from both ends.
 """
 
+import itertools
 import socket
 import threading
+import time
 
 import pytest
 
@@ -157,3 +159,11 @@ def test_proxy_fault_affects_only_connections_from_named_source(echo):
         assert round_trip(connection_2, b"passes") == b"passes"
         assert (proxy.connections("one"), proxy.connections("two")) == (0, 1)
         assert proxy.forwarded_bytes(TO_TARGET, "one") == 1
+
+
+def test_proxy_forwards_while_a_test_moves_the_clock_back(echo, monkeypatch):
+    """The proxies of `danube_cluster` share their process with tools such as freezegun."""
+    readings_s = itertools.count(2e9, -3_600)
+    with Proxy(echo.endpoint) as proxy, connect(proxy) as connection, monkeypatch.context() as patch:
+        patch.setattr(time, "monotonic", readings_s.__next__)
+        assert round_trip(connection, b"x") == b"x"
