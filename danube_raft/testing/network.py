@@ -9,11 +9,10 @@ and processes that are isolated, and costs nothing in a test without partitions.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable, Iterable, Sequence
 
 from danube_raft.launch.embed.local_cluster import LocalNode
-from danube_raft.testing.processes import find_process, find_sockets, holds_any, list_process_tree
+from danube_raft.testing.processes import find_process, list_connections, list_process_tree
 from danube_raft.testing.proxy import Proxy
 
 CONNECTED = "connected"
@@ -45,15 +44,13 @@ class Network:
     def isolate_node(self, node: LocalNode) -> None:
         """Hold back all traffic between the node and its peers, also after a restart."""
         self._isolated_nodes.append(node)
-        for proxy in self._raft_proxies.values():
-            _hold_back_isolated_source(proxy)
+        _isolate_open_connections(self._raft_proxies.values(), self._list_isolated_node_pids())
         self._raft_proxies[node].black_hole()
 
     def isolate_process(self, pid: int) -> None:
         """Hold back all traffic between the client ports and a process or its descendants. Raises ValueError."""
         self._isolated_pids.append(find_process(pid).pid)
-        for proxy in self._client_proxies.values():
-            _hold_back_isolated_source(proxy)
+        _isolate_open_connections(self._client_proxies.values(), [pid])
 
     def heal(self) -> None:
         """Deliver all traffic again."""
@@ -61,7 +58,7 @@ class Network:
         self._isolated_pids.clear()
         for proxy in self._list_proxies():
             proxy.heal()
-            proxy.resolve_sources_again()
+            proxy.reassign(CONNECTED, lambda _port: True)
 
     def close_client_port(self, node: LocalNode) -> None:
         """Refuse clients. If the proxy accepted and dropped them, they would take the dead node for a live one."""
@@ -86,15 +83,25 @@ class Network:
 
 
 def _start_proxy(address: str, target: str, list_isolated_pids: Callable[[], list[int]]) -> Proxy:
-    port = int(address.rpartition(":")[2])
-    return Proxy(target, partial(_resolve_source, list_isolated_pids, port), port)
+    proxy_port = _parse_port(address)
+
+    def resolve_source(source_port: int) -> str:
+        return ISOLATED if (source_port, proxy_port) in _list_tree_connections(list_isolated_pids()) else CONNECTED
+
+    return Proxy(target, resolve_source, proxy_port)
 
 
-def _resolve_source(list_isolated_pids: Callable[[], list[int]], target_port: int, source_port: int) -> str:
-    processes = [process for pid in list_isolated_pids() for process in list_process_tree(pid)]
-    return ISOLATED if processes and holds_any(processes, find_sockets(source_port, target_port)) else CONNECTED
+def _isolate_open_connections(proxies: Iterable[Proxy], pids: list[int]) -> None:
+    connections = _list_tree_connections(pids)
+    for proxy in proxies:
+        source_ports = {source for source, target in connections if target == _parse_port(proxy.endpoint)}
+        proxy.black_hole(ISOLATED)
+        proxy.reassign(ISOLATED, source_ports.__contains__)
 
 
-def _hold_back_isolated_source(proxy: Proxy) -> None:
-    proxy.black_hole(ISOLATED)
-    proxy.resolve_sources_again()
+def _list_tree_connections(pids: list[int]) -> set[tuple[int, int]]:
+    return list_connections(process for pid in pids for process in list_process_tree(pid))
+
+
+def _parse_port(address: str) -> int:
+    return int(address.rpartition(":")[2])

@@ -1,4 +1,4 @@
-"""Finds, freezes and thaws the processes of a test, and tells which of them has a TCP connection. Needs no root."""
+"""Finds, freezes and thaws the processes of a test, and lists their TCP connections. Needs no root."""
 
 from __future__ import annotations
 
@@ -10,6 +10,9 @@ from pathlib import Path
 
 import psutil
 
+TCP_TABLE_ROW = re.compile(r"^ *\d+: \w+:(\w+) \w+:(\w+)(?: +\S+){6} +(\d+)", re.MULTILINE)
+"""Captures the local and the remote port, both in hexadecimal, and the socket's inode."""
+
 
 def find_process(pid: int) -> psutil.Process:
     """Raises ValueError if the process does not exist."""
@@ -19,39 +22,37 @@ def find_process(pid: int) -> psutil.Process:
         raise ValueError(f"process {pid} is not running") from None
 
 
-def list_process_tree(pid: int | None) -> list[psutil.Process]:
+def list_process_tree(pid: int) -> list[psutil.Process]:
     """Return a process and its descendants, or nothing if it has exited."""
-    if pid is not None:
-        with suppress(psutil.NoSuchProcess):
-            root = psutil.Process(pid)
-            return [root, *root.children(recursive=True)]
-    return []
+    try:
+        root = psutil.Process(pid)
+        return [root, *root.children(recursive=True)]
+    except psutil.NoSuchProcess:
+        return []
 
 
-def find_sockets(source_port: int, target_port: int) -> set[str]:
-    """Return the connecting end of a local connection, as `socket:[INODE]`.
+def list_connections(processes: Iterable[psutil.Process]) -> set[tuple[int, int]]:
+    """Return the local and the remote port of each TCP socket of the processes.
 
     psutil would parse the host's whole socket table for each process.
     """
-    row = rf"^ *\d+: \w+:{source_port:04X} \w+:{target_port:04X}(?: +\S+){{6}} +(\d+)"
-    inodes = []
+    open_files = {target for process in processes for target in _list_open_files(process.pid)}
+    rows = []
     # An IPv6 socket can connect to an IPv4 address. A host without IPv6 lacks that table.
-    for table in ("tcp", "tcp6"):
+    for table in ("tcp", "tcp6") if open_files else ():
         with suppress(FileNotFoundError):
-            inodes += re.findall(row, Path("/proc/net", table).read_text(), re.MULTILINE)
-    return {f"socket:[{inode}]" for inode in inodes}
+            rows += TCP_TABLE_ROW.findall(Path("/proc/net", table).read_text())
+    return {(int(local, 16), int(remote, 16)) for local, remote, inode in rows if f"socket:[{inode}]" in open_files}
 
 
-def holds_any(processes: Iterable[psutil.Process], sockets: set[str]) -> bool:
-    """Whether one of the processes has a descriptor for one of the sockets."""
-    for process in processes:
-        # The process may exit, or close a descriptor, at any time.
-        with suppress(OSError), os.scandir(f"/proc/{process.pid}/fd") as descriptors:
-            for descriptor in descriptors:
-                with suppress(OSError):
-                    if os.readlink(descriptor) in sockets:  # noqa: PTH115 -- the target is not a path
-                        return True
-    return False
+def _list_open_files(pid: int) -> list[str]:
+    targets = []
+    # The process may exit, or close a descriptor, at any time.
+    with suppress(OSError), os.scandir(f"/proc/{pid}/fd") as descriptors:
+        for descriptor in descriptors:
+            with suppress(OSError):
+                targets.append(os.readlink(descriptor))  # noqa: PTH115 -- the target is not a path
+    return targets
 
 
 class Freezer:

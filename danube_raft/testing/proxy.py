@@ -154,9 +154,9 @@ class Proxy:
         if self._server is None:
             self._call(self._listen(socket.create_server(self._address)))
 
-    def resolve_sources_again(self) -> None:
-        """Ask `resolve_source` again about each open connection."""
-        self._call(self._resolve_sources_again())
+    def reassign(self, source: Hashable, is_selected: Callable[[int], bool]) -> None:
+        """Give this source to the open connections whose source port is selected."""
+        self._call(self._reassign(source, is_selected))
 
     # ---------------------------------------------------------------- observation
 
@@ -249,24 +249,21 @@ class Proxy:
         for flow, (closed, delay_s) in states.items():
             link.gates[flow].set(closed, delay_s)
 
-    async def _resolve_link(self, source_port: int) -> Link:
-        # Finding a port's owner reads much of /proc, so do it outside the forwarding thread.
-        return self._link(await self._loop.run_in_executor(None, self._resolve_source, source_port))
-
-    async def _resolve_sources_again(self) -> None:
-        # The lock keeps a new connection from joining a link by an answer that is already outdated.
+    async def _reassign(self, source: Hashable, is_selected: Callable[[int], bool]) -> None:
+        # The lock waits for new connections, whose source may have been resolved before it changed.
         async with self._resolution_lock:
             for connection in [each for link in self._links.values() for each in link.connections]:
-                link = await self._resolve_link(connection.source_port)
-                if not connection.task.done():
-                    connection.move_to(link)
+                if is_selected(connection.source_port):
+                    connection.move_to(self._link(source))
 
     async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         port = writer.get_extra_info("peername")[1]
         connection = None
         try:
             async with self._resolution_lock:
-                connection = Connection(port, await self._resolve_link(port))
+                # Finding a port's owner reads much of /proc, so do it outside the forwarding thread.
+                source = await self._loop.run_in_executor(None, self._resolve_source, port)
+                connection = Connection(port, self._link(source))
             if not connection.link.cut:
                 await self._serve(reader, writer, connection)
         except asyncio.CancelledError:

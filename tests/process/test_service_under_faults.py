@@ -25,11 +25,12 @@ BROKER_SPEED = "12"
 QUEUES = ("/leader/", "/locks/offload/")
 WORKER_COUNT = 20
 WORKER = """
-import os, sys
+import os, random, sys, threading
 
 from danube_raft import MetadataStore, errors
 
 name, endpoints = sys.argv[1:]
+rng = random.Random(name)
 
 def report(outcome):
     os.write(1, f"{outcome}\\n".encode())
@@ -46,6 +47,8 @@ with MetadataStore(endpoints, key_file="", timeout_ms=2_000) as store:
             report("uncertain")
         except errors.Rejected:
             report("rejected")
+        # Without other work, the workers would take all CPU time from the nodes.
+        threading.Event().wait(rng.uniform(0, 0.5))
 """
 """Increments its own tally in the shared value, and prints the new tally or the kind of failure."""
 

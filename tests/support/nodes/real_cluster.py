@@ -19,7 +19,7 @@ from functools import partial
 
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
-from danube_raft.testing.processes import find_sockets, holds_any
+from danube_raft.testing.processes import list_connections
 from danube_raft.testing.proxy import Proxy
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import START_S, WAIT_S, RealNode, is_running, send_signal, until
@@ -236,8 +236,8 @@ class RealCluster:
 
     def _owner(self, target_port, source_port):
         """The node that has this connection."""
-        sockets = find_sockets(source_port, target_port)
-        return next((node.name for node in self.nodes if holds_any(node.processes(), sockets)), UNKNOWN_SOURCE)
+        owners = (node.name for node in self.nodes if (source_port, target_port) in list_connections(node.processes()))
+        return next(owners, UNKNOWN_SOURCE)
 
     # ---------------------------------------------------------------- lifecycle
 
