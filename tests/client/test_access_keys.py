@@ -10,11 +10,11 @@ from danube_raft import Leadership, LeadershipHandle, MetadataStore, errors
 from danube_raft.client.core import keyring
 from danube_raft.client.core.call import MAX_AUTH_FAILURES
 from danube_raft.client.core.keyring import load_keys
+from danube_raft.testing.proxy import Proxy
 from danube_raft.wire import client as wire
 from danube_raft.wire import credentials
 from danube_raft.wire.credentials import UserKey
 from tests.support.client.fake_node import FakeNode
-from tests.support.faults.proxy import Proxy
 from tests.support.nodes.real_node import until
 
 OLD_SECRET, NEW_SECRET, FOREIGN_SECRET = (bytes([number]) * 32 for number in range(1, 4))
