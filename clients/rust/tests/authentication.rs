@@ -276,3 +276,33 @@ async fn write_without_a_response_is_not_repeated_with_a_new_access_key() {
     }
     assert_eq!(read_version().await, 2);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiter_that_leaves_without_permission_removes_its_key_once_it_returns() {
+    let directory = TempDir::new().unwrap();
+    danube_raft(directory.path(), &["key", "new"]);
+    let cluster_key = format!("--cluster-key-file={}/cluster.key", directory.path().display());
+    let cluster = Cluster::start_with(1, &[&cluster_key]);
+    let endpoint = &cluster.endpoints();
+    let admin = client(endpoint, directory.path().join("admin.key"));
+    let _holder = admin.lock("/plan").await.unwrap();
+    let grant = |action: &str, path: &str| {
+        let options = ["--endpoints", endpoint, "--key-file", "admin.key"];
+        let command = ["user", action, "broker", "--write", path];
+        danube_raft(directory.path(), &[&command[..], &options].concat());
+    };
+    let await_keys = async |count| eventually(async || admin.count("/plan/").await.unwrap(), |n| *n == count).await;
+
+    grant("add", "/plan");
+    let broker = client(endpoint, directory.path().join("broker.key"));
+    let lease = broker.lease(Duration::from_secs(600)).await.unwrap();
+    tokio::select! {
+        _ = broker.lock("/plan").lease(&lease) => panic!("the lock has a holder"),
+        () = async {
+            await_keys(2).await;
+            grant("set", "/other");
+        } => {}
+    }
+    grant("set", "/plan");
+    await_keys(1).await;
+}

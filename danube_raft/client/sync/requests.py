@@ -54,7 +54,7 @@ from danube_raft.wire.client import (
     validate_before_sending,
 )
 from danube_raft.wire.cluster_operations import LeadershipPollOp, MembersOp, StatusOp
-from danube_raft.wire.key_operations import DeleteOp, RangeOp
+from danube_raft.wire.key_operations import RangeOp
 
 T = TypeVar("T")
 
@@ -317,8 +317,7 @@ class StoreBase:
             raise
 
         if result.ordinary_key is not None:
-            leave_queue = operation.build_request_without_result(DeleteOp(key=f"{name}/{lease}"))
-            self._send(leave_queue, cluster_id=cluster_id)
+            self._send(operation.unlock(f"{name}/{lease}", result.fencing_token), cluster_id=cluster_id)
             raise build_ordinary_key_error(name, result.ordinary_key)
         return QueuePosition(result.fencing_token, result.queue_position)
 

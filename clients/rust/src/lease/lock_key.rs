@@ -190,6 +190,12 @@ impl LockKey {
         match self.poll_queue(Duration::ZERO).await {
             Ok(position) => return Ok(Some(position.token)),
             Err(error) if may_pass(&error) => return Err(error),
+            Err(error) if error.reason() == Some(Reason::PermissionDenied) => {
+                // The key may be older than the denial. Listing the lease's keys then fails until it ends.
+                let arguments = vec![self.lease.lease_id.id.into(), true.into()];
+                let request = self.request("lease_time_to_live", arguments);
+                self.lease.client.0.execute(request).await?;
+            }
             Err(_) => {}
         }
 
