@@ -28,7 +28,7 @@ def read_exported_keys(
     store: MetadataStore, prefix: str | bytes, revision: int | None = None, consistency: Consistency = "linearizable"
 ) -> Iterator[ExportedKey]:
     """Yield the keys with `prefix`, all from one revision."""
-    ttls = _RemainingTtls(store, is_past=revision is not None)
+    ttls = RemainingTtls(store, is_past=revision is not None)
     for page in store.pages(prefix, revision=revision, consistency=consistency):
         counters = find_counters(store, page, revision, consistency)
         for record in page:
@@ -36,7 +36,9 @@ def read_exported_keys(
             yield ExportedKey(record, ttl_ms, counters.get(record.key))
 
 
-class _RemainingTtls:
+class RemainingTtls:
+    """Reads the TTLs of many keys with few requests. `is_past` means that the records are from an earlier revision."""
+
     def __init__(self, store: MetadataStore, is_past: bool) -> None:
         self._store = store
         self._is_past = is_past

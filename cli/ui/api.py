@@ -92,6 +92,7 @@ def _node_json(node: SurveyedNode) -> dict[str, Any]:
         "name": node.name,
         "node_id": str(member.get("node_id") or status.get("node_id", "")),
         "answers": bool(status),
+        "has_rejected_key": node.has_rejected_key,
         **{name: member.get(name) for name in ("raft_addr", "kind", "reachable", "lag_entries")},
         **{
             name: status.get(name)
@@ -129,6 +130,7 @@ class UiApi:
             "delete": self.delete,
             "restore": self.restore,
             "delete_folder": self.delete_folder,
+            "find_delete": self.find_delete,
             "undo_delete": self.undo_delete,
             "preview_import": self.preview_import,
             "import": self.import_file,
@@ -261,10 +263,15 @@ class UiApi:
         revision = parse_number(fields.get("revision", ""))
         return folder_delete.delete_folder(self._store, key_field(fields, "prefix"), revision)
 
+    def find_delete(self, fields: Query) -> dict[str, Any]:
+        """Whether the keys below `prefix` were deleted after the previewed `revision`."""
+        revision = parse_number(fields.get("revision", ""))
+        return folder_delete.find_delete(self._store, key_field(fields, "prefix"), revision, fields.get("ttls", ""))
+
     def undo_delete(self, fields: Query) -> dict[str, Any]:
         """Restore the keys below `prefix` that were deleted at `revision`."""
         revision = parse_number(fields.get("revision", ""))
-        return folder_delete.undo_delete(self._store, key_field(fields, "prefix"), revision)
+        return folder_delete.undo_delete(self._store, key_field(fields, "prefix"), revision, fields.get("ttls", ""))
 
     def export_folder(self, query: Query) -> dict[str, Any]:
         """The dump of the keys below `prefix`."""

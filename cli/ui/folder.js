@@ -1,7 +1,7 @@
 // The actions on the open folder: export, import, and delete with its undo.
 //
 // A write first shows its preview in a modal dialog. Its result is a notice above the list, which stays until the user
-// dismisses it, so that an undo survives browsing.
+// dismisses it, so that an undo survives browsing. If the response to a write is lost, the page finds out what happened.
 
 import {$, button, callApi, h, paragraph, setChildren, span, table} from "./dom.js";
 import {errorMessage, formatBytes, formatCount, plural, preview, renderInlineCode} from "./format.js";
@@ -9,6 +9,8 @@ import {unhex} from "./route.js";
 
 // The list and the open key reload on this event.
 const announceChange = () => dispatchEvent(new Event("keyschange"));
+
+const isUncertain = error => !error.kind || error.kind === "Uncertain";
 
 function addNotice() {
   const element = h("div", {class: "notice", tabindex: "-1"});
@@ -86,14 +88,38 @@ const interruptionNote = ({interruption, unconfirmed}) =>
 const hasOmissions = ({skipped, users, locks, missing}) => skipped.length || users || locks || missing;
 const resultKind = result => (result.interruption ? "problem" : hasOmissions(result) ? "warning" : "ok");
 
-function offerUndo(folder, {deleted, revision, undo_command}, confirmedCount) {
-  const showNotice = addNotice(),
-    folderName = () => span("data", unhex(folder));
+// Finds out what a write without a response has done. `check` shows its finding in the notice that it is given.
+async function checkLostWrite(subject, error, check) {
+  const showNotice = addNotice();
+  const run = async () => {
+    showNotice("note", paragraph("", "The response to ", subject(), " was lost. Checking…"));
+    try {
+      await check(showNotice, button("Check again", run));
+    } catch (checkError) {
+      showNotice(
+        "problem",
+        [
+          paragraph("", "The response to ", subject(), " was lost, and its outcome is still unknown."),
+          errorMessage(error.kind === "Uncertain" ? error : checkError),
+        ],
+        button("Check again", run),
+      );
+    }
+    announceChange();
+  };
+  $("dialog").close();
+  await run();
+}
+
+function offerUndo(showNotice, folder, {deleted, revision, ttls, undo_command}, confirmedCount, remark = null) {
+  const folderName = () => span("data", unhex(folder));
+  const requestUndo = () => callApi("undo_delete", {}, {change: {prefix_id: folder, revision: String(revision), ttls}});
   const summary = () => paragraph("", `Deleted ${plural(deleted, "key")} in `, folderName(), ".");
   const undo = async () => {
     showNotice("note", paragraph("", `Restoring ${plural(deleted, "key")} in `, folderName(), "…"));
     try {
-      const result = await callApi("undo_delete", {}, {change: {prefix_id: folder, revision: String(revision)}}),
+      // A repeated undo writes only what is missing, and counts the other keys as unchanged.
+      const result = await requestUndo().catch(error => (isUncertain(error) ? requestUndo() : Promise.reject(error))),
         restored = formatCount(result.created + result.unchanged);
       showNotice(
         resultKind(result),
@@ -107,15 +133,17 @@ function offerUndo(folder, {deleted, revision, undo_command}, confirmedCount) {
         result.interruption && button("Undo", undo),
       );
     } catch (error) {
-      showNotice("problem", [summary(), errorMessage(error)], button("Undo", undo));
+      const doubt = isUncertain(error) && paragraph("", "Undo may have restored keys. It is safe to repeat it.");
+      showNotice("problem", [summary(), doubt, errorMessage(error)], button("Undo", undo));
     }
     announceChange();
   };
   const shortfall =
     deleted < confirmedCount &&
     paragraph("", `Already deleted, or kept as counters and users: ${plural(confirmedCount - deleted, "key")}.`);
-  const laterUndo = deleted > 0 && paragraph("faint", "To undo it later: ", h("code", {}, undo_command));
-  showNotice("note", [summary(), shortfall, laterUndo], deleted > 0 && button("Undo", undo, {class: "first"}));
+  const ttlHint = Boolean(ttls) && renderInlineCode(" (add `--lease-ttl TIME` for the keys with a TTL)"),
+    laterUndo = deleted > 0 && paragraph("faint", "To undo it later: ", h("code", {}, undo_command), ttlHint);
+  showNotice("note", [summary(), remark, shortfall, laterUndo], deleted > 0 && button("Undo", undo, {class: "first"}));
 }
 
 async function deleteFolder(folder, warning = null) {
@@ -124,12 +152,27 @@ async function deleteFolder(folder, warning = null) {
   if (!plan) return;
   if (!plan.count) return showDialog(title, paragraph("", "This folder has no keys."));
   const keyCount = plural(plan.count, "key");
+  const change = {prefix_id: folder, revision: String(plan.revision)},
+    subject = () => ["the delete of ", span("data", unhex(folder))];
+  const check = async (showNotice, checkAgain) => {
+    const result = await callApi("find_delete", {}, {change: {...change, ttls: plan.ttls}}),
+      remark = paragraph("", "The response was lost, but the history shows the delete.");
+    if (result.deleted) return offerUndo(showNotice, folder, result, plan.count, remark);
+    const text = ["The response to ", subject(), " was lost. The folder has not been deleted."];
+    showNotice("warning", paragraph("", text), checkAgain);
+  };
   const run = async () => {
-    const result = await callApi("delete_folder", {}, {change: {prefix_id: folder, revision: String(plan.revision)}});
+    let result;
+    try {
+      result = await callApi("delete_folder", {}, {change});
+    } catch (error) {
+      if (!isUncertain(error)) throw error;
+      return checkLostWrite(subject, error, check);
+    }
     if (result.has_new_keys)
       return deleteFolder(folder, "Nothing was deleted, because another client has added keys. Check the new count.");
     $("dialog").close();
-    offerUndo(folder, result, plan.count);
+    offerUndo(addNotice(), folder, result, plan.count);
   };
   showDialog(
     title,
@@ -192,6 +235,8 @@ const omittedNotes = ({users, locks, missing}) => [
 const importCounts = (created, overwritten, unchanged) =>
   `${formatCount(created)} new, ${formatCount(overwritten)} overwritten, ${formatCount(unchanged)} unchanged`;
 
+const countWrites = plan => plan.created.count + plan.overwritten.count;
+
 function importPreview(folder, plan) {
   const {created, overwritten} = plan;
   const columns = [
@@ -230,9 +275,24 @@ async function importFile(folder, file, maxBytes) {
     return callApi("preview_import", {}, {change});
   });
   if (!plan) return;
+  const writeCount = countWrites(plan),
+    subject = () => ["the import of ", span("data", file.name)];
+  const check = async (showNotice, checkAgain) => {
+    const missingCount = countWrites(await callApi("preview_import", {}, {change})),
+      lost = ["The response to ", subject(), " was lost"];
+    if (!missingCount) return showNotice("ok", paragraph("", lost, ", but no key is left to import."));
+    const text = `. Not imported so far: ${formatCount(missingCount)} of ${plural(writeCount, "key")}.`;
+    showNotice("warning", paragraph("", lost, text, " It is safe to import the file again."), checkAgain);
+  };
   const run = async () => {
-    const result = await callApi("import", {}, {change: {...change, revision: String(plan.revision)}}),
-      counts = importCounts(result.created, result.overwritten, result.unchanged);
+    let result;
+    try {
+      result = await callApi("import", {}, {change: {...change, revision: String(plan.revision)}});
+    } catch (error) {
+      if (!isUncertain(error)) throw error;
+      return checkLostWrite(subject, error, check);
+    }
+    const counts = importCounts(result.created, result.overwritten, result.unchanged);
     $("dialog").close();
     addNotice()(resultKind(result), [
       paragraph("", "Imported ", span("data", file.name), `: ${counts}.`),
@@ -241,8 +301,7 @@ async function importFile(folder, file, maxBytes) {
       omittedNotes(result),
     ]);
   };
-  const writeCount = plan.created.count + plan.overwritten.count,
-    className = plan.overwritten.count ? "danger" : "first";
+  const className = plan.overwritten.count ? "danger" : "first";
   showDialog(
     title,
     importPreview(folder, plan),

@@ -4,29 +4,36 @@
   was created after that revision. It therefore deletes only keys that the user has confirmed.
 - An undo restores the keys that the delete's revision removed, as they were one revision earlier. It follows the rules
   of `danube-raft restore`, and leaves every key alone that was written or deleted since.
-- The server keeps no state between the steps. The browser sends the revision back.
+- A key's TTL ends with the delete, and has no history. The delete therefore notes the remaining TTLs, and an undo gives
+  each of these keys a new lease for that time. The preview notes them too, in case the delete's response is lost.
+- The server keeps no state between the steps. The browser sends the revision and the TTLs back.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from itertools import accumulate, chain
 from typing import Any
 
-from danube_raft.client.record import DELETE
+from danube_raft.client.record import DELETE, Record
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Prefix, when
-from danube_raft.errors import Compacted, InvalidArgument, Uncertain
+from danube_raft.errors import Compacted, DanubeRaftError, InvalidArgument, Uncertain
 from danube_raft.kv.limits import QUOTA_BYTES_PER_VERSION
 from danube_raft.node.condition import FULL_DISK, FULL_STORE, LOW_MEMORY, LOW_SPACE, Condition
 from danube_raft.wire.arguments import COUNTERS_PREFIX, LEGACY_USERS_PREFIX, RESERVED_PREFIXES
 from danube_raft.wire.byte_key import key_bytes, to_key
 from danube_raft.wire.limits import MAX_READ_RECORDS
+from danube_raft.wire.lock_keys import ends_with_lease_id
 
 from ..key_history import retained_changes
+from ..migrate.export_source import RemainingTtls
 from ..output import shell_quote
 from ..restore.cluster import RestoreScope, record_to_key_version
-from ..restore.plan import KeyRestore, LeaseRule, RestorePlan, SkipReason, build_plan
+from ..restore.plan import KeyRestore, KeyVersion, LeaseRule, RestorePlan, SkipReason, build_plan
 from ..restore.undo import UndoObstacle, find_undo_obstacles
 from .bulk_write import CONFLICT_REASON, MAX_LISTED_KEYS, apply_plan, key_groups_json
 from .fields import key_json
@@ -35,10 +42,11 @@ MAX_DELETED_KEYS = MAX_READ_RECORDS
 """The condition of the delete visits every key, and a transaction may visit no more."""
 _RESERVABLE_PREFIXES = tuple(map(str.encode, (*RESERVED_PREFIXES, COUNTERS_PREFIX, LEGACY_USERS_PREFIX)))
 _UNDO_SKIP_REASONS: Mapping[SkipReason, str] = {
-    SkipReason.EXPIRED_LEASE: "the key had a TTL, or its lease has expired or belongs to another user",
+    SkipReason.EXPIRED_LEASE: "the key's lease has ended, or its lease or TTL belongs to another user",
     SkipReason.LOCK: "the key belonged to a lock or an election, and no client would release it",
 }
 """Replacements for the texts of `danube-raft restore` that name causes which an undo cannot have."""
+_TTL_PATTERN = re.compile(r"([0-9]{1,20}):([0-9]{1,18})")
 
 
 def preview_delete(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
@@ -53,11 +61,12 @@ def preview_delete(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
             f"its subfolders, or run `danube-raft delete --prefix --in-steps {shell_quote(scope.prefix)}`"
         )
 
-    records = chain.from_iterable(store.pages(scope.prefix, revision=revision, keys_only=True))
+    records = _list_keys(store, prefix, revision)
     plan = RestorePlan([KeyRestore(version.key, None, version) for version in map(record_to_key_version, records)])
     caveats = {
-        "attached to a lease or a TTL. Deleting the key of a lock releases it. Undo needs the lease to be alive, and "
-        "restores neither a lock's entry nor a key with a TTL": [
+        "attached to a lease or a TTL. Deleting the key of a lock releases it. Undo restores a key with the TTL "
+        "that it had left, or with its lease if that is still alive. It restores no lock, and no key with another "
+        "user's lease or TTL unless you are an admin": [
             change.key for change in plan.changes if change.current and change.current.lease
         ],
         "in a folder of counters or users. Counters and users are not deleted": [
@@ -70,11 +79,40 @@ def preview_delete(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
         "revision": revision,
         "count": key_count,
         "keys": [key_json(change.key) for change in plan.changes[:MAX_LISTED_KEYS]],
+        "ttls": _format_ttls(_read_ttls(store, records)),
         "caveats": key_groups_json(caveats),
         "exceeds_history": UndoObstacle.HISTORY in undo_obstacles,
         "exceeds_quota": _would_undo_exceed_quota(scope, revision),
         "is_out_of_space": _is_out_of_space(scope),
     }
+
+
+def _list_keys(store: MetadataStore, prefix: bytes, revision: int | None = None) -> list[Record]:
+    pages = store.pages(to_key(prefix), revision=revision, keys_only=True, consistency="linearizable")
+    return list(chain.from_iterable(pages))
+
+
+def _read_ttls(store: MetadataStore, records: Iterable[Record]) -> dict[int, int]:
+    """The remaining milliseconds of each lease of these keys that the user may read.
+
+    A key that is named after its lease may be the leader of an election, so it must never get another lease.
+    """
+    ttls = RemainingTtls(store, is_past=True)
+    leased_records = (
+        record for record in records if record.lease and not ends_with_lease_id(key_bytes(record.key), record.lease)
+    )
+    return {record.lease: ttl_ms for record in leased_records if (ttl_ms := ttls.read(record))}
+
+
+def _format_ttls(ttl_ms_by_lease: Mapping[int, int]) -> str:
+    return " ".join(f"{lease}:{ttl_ms}" for lease, ttl_ms in ttl_ms_by_lease.items())
+
+
+def _parse_ttls(text: str) -> dict[int, int]:
+    matches = [_TTL_PATTERN.fullmatch(word) for word in text.split()]
+    if not all(matches):
+        raise InvalidArgument("the field `ttls` must be as the preview or the delete returned it")
+    return {int(match[1]): int(match[2]) for match in matches if match}
 
 
 def _is_out_of_space(scope: RestoreScope) -> bool:
@@ -98,6 +136,7 @@ def _would_undo_exceed_quota(scope: RestoreScope, revision: int) -> bool:
 def delete_folder(store: MetadataStore, prefix: bytes, preview_revision: int) -> dict[str, Any]:
     """Delete the keys with `prefix`, unless one of them was created after `preview_revision`."""
     _check_prefix(prefix)
+    ttl_ms_by_lease = _read_ttls(store, _list_keys(store, prefix))
     folder = Prefix(to_key(prefix))
     delete_step = folder.delete()
     try:
@@ -105,7 +144,7 @@ def delete_folder(store: MetadataStore, prefix: bytes, preview_revision: int) ->
     except Uncertain as error:
         raise Uncertain(
             f"the folder may have been deleted: {error.message}. To restore its keys, run "
-            f"`{_restore_command(prefix, preview_revision)}`"
+            f"`{_restore_command(prefix, preview_revision)}`, with `--lease-ttl TIME` for keys with a TTL"
         ) from None
 
     if not outcome:
@@ -113,22 +152,56 @@ def delete_folder(store: MetadataStore, prefix: bytes, preview_revision: int) ->
     if not outcome[delete_step]:
         # The current revision is another client's write, which an undo must not revert.
         return {"deleted": 0}
+    return _describe_delete(store, prefix, outcome[delete_step], outcome.revision, ttl_ms_by_lease)
+
+
+def find_delete(store: MetadataStore, prefix: bytes, preview_revision: int, ttls: str) -> dict[str, Any]:
+    """The lost result of `delete_folder`, from the history. `ttls` is from the preview.
+
+    The delete is the revision that removed the last of the previewed keys.
+    """
+    _check_prefix(prefix)
+    remaining_keys = {key_bytes(record.key) for record in _list_keys(store, prefix, preview_revision)}
+    deleted_counts: Counter[int] = Counter()
+    for event in retained_changes(
+        store, to_key(prefix), prefix=True, from_revision=preview_revision + 1, keys_only=True, include_puts=False
+    ):
+        if key_bytes(event.key) in remaining_keys:
+            remaining_keys.remove(key_bytes(event.key))
+            deleted_counts[event.revision] += 1
+
+    if not deleted_counts or not all(key.startswith(_RESERVABLE_PREFIXES) for key in remaining_keys):
+        return {"deleted": 0}
+    revision = max(deleted_counts)
+    return _describe_delete(store, prefix, deleted_counts[revision], revision, _parse_ttls(ttls))
+
+
+def _describe_delete(
+    store: MetadataStore, prefix: bytes, count: int, revision: int, ttl_ms_by_lease: Mapping[int, int]
+) -> dict[str, Any]:
+    """A lease that has outlived the delete belongs to a client. Its keys must not return after it has ended."""
+    # An error must not hide that the folder was deleted.
+    with suppress(DanubeRaftError):
+        alive_leases = {info.lease for info in store.lease_list()} if ttl_ms_by_lease else set()
+        ttl_ms_by_lease = {lease: ttl_ms for lease, ttl_ms in ttl_ms_by_lease.items() if lease not in alive_leases}
     return {
-        "deleted": outcome[delete_step],
-        "revision": outcome.revision,
-        "undo_command": _restore_command(prefix, outcome.revision - 1),
+        "deleted": count,
+        "revision": revision,
+        "ttls": _format_ttls(ttl_ms_by_lease),
+        "undo_command": _restore_command(prefix, revision - 1),
     }
 
 
-def undo_delete(store: MetadataStore, prefix: bytes, delete_revision: int) -> dict[str, Any]:
+def undo_delete(store: MetadataStore, prefix: bytes, delete_revision: int, ttls: str) -> dict[str, Any]:
     """Restore the keys with `prefix` that `delete_revision` deleted, and report those that cannot be restored.
 
-    A key that has its old value and lease again, as after an interrupted undo, counts as unchanged.
+    A key that has its old value and its lease or a TTL again, as after an interrupted undo, counts as unchanged.
     """
     _check_prefix(prefix)
     if delete_revision < 2:
         raise InvalidArgument("an undo requires the revision of the delete")
 
+    ttl_ms_by_lease = _parse_ttls(ttls)
     scope = RestoreScope(store, prefix, exact=False)
     deleted_keys = set()
     rewritten_keys = set()
@@ -140,7 +213,10 @@ def undo_delete(store: MetadataStore, prefix: bytes, delete_revision: int) -> di
             elif key in deleted_keys:
                 rewritten_keys.add(key)
         # If compaction has removed one of the events above, this later read of an earlier revision fails.
-        old_versions = {version.key: version for version in scope.versions_at(delete_revision - 1)}
+        old_versions = {
+            version.key: version._replace(ttl_ms=ttl_ms_by_lease.get(version.lease, 0))
+            for version in scope.versions_at(delete_revision - 1)
+        }
     except Compacted:
         raise InvalidArgument(
             f"cannot undo the delete, because revision {delete_revision - 1} is compacted. Nothing was restored. To "
@@ -152,7 +228,7 @@ def undo_delete(store: MetadataStore, prefix: bytes, delete_revision: int) -> di
     unchanged_keys = {
         current.key
         for current in scope.current_versions_of(rewritten_keys)
-        if (current.value, current.lease) == (old_versions[current.key].value, old_versions[current.key].lease)
+        if _is_restored(current, old_versions[current.key])
     }
 
     alive_leases = scope.alive_leases() if any(version.lease for version in versions) else ()
@@ -160,6 +236,10 @@ def undo_delete(store: MetadataStore, prefix: bytes, delete_revision: int) -> di
     skipped_keys = {_UNDO_SKIP_REASONS.get(reason, reason.value): keys for reason, keys in plan.skipped.items()}
     result = apply_plan(scope, plan, {CONFLICT_REASON: sorted(rewritten_keys - unchanged_keys), **skipped_keys})
     return {**result, "unchanged": len(unchanged_keys)}
+
+
+def _is_restored(current: KeyVersion, old: KeyVersion) -> bool:
+    return current.value == old.value and (current.lease == old.lease or bool(current.lease and old.ttl_ms))
 
 
 def _check_prefix(prefix: bytes) -> None:

@@ -409,12 +409,12 @@ def test_deleted_folder_is_counted_first_and_undone(page, store):
     store.put("/tenants/acme/quota", b"2")
     page.keyboard.press("Tab")
     page.keyboard.press("Enter")
-    expect(notices).to_contain_text("Restored 4 of 6 keys")
-    expect(notices.locator("summary")).to_contain_text(["another client has written", "had a TTL"])
+    expect(notices).to_contain_text("Restored 5 of 6 keys")
+    expect(notices.locator("summary")).to_contain_text(["another client has written"])
     expect(editor(page)).to_have_value("1")
     notices.locator("summary").first.click()
     check_layouts(page, "undo-done")
-    assert [record.raw for record in store.get_prefix("/tenants/acme/")] == [b"1", b"2"]
+    assert [record.raw for record in store.get_prefix("/tenants/acme/")] == [b"1", b"2", b"1"]
     assert page.locator("img").count() == 0
 
 

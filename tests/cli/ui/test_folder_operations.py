@@ -45,7 +45,7 @@ def api(store, live_node):
 
 
 def confirm(preview, **fields):
-    return {**fields, "revision": str(preview["revision"])}
+    return {**fields, "revision": str(preview["revision"]), "ttls": preview.get("ttls", "")}
 
 
 def upload(content, **fields):
@@ -142,7 +142,7 @@ def test_folder_delete_and_undo_match_model(api, store, seed):
     if model.rng.random() < 0.5:
         model.revoke_lease()
     restored = {
-        key: state for key, state in deleted.items() if key not in touched_keys and state[1] in (0, *model.leases)
+        key: state for key, state in deleted.items() if key not in touched_keys and state[1] in (0, TTL, *model.leases)
     }
     undo = api.undo_delete(confirm(result, **folder))
     model.keys |= restored
@@ -190,6 +190,25 @@ def test_export_and_import_match_model(api, store, seed):
         _, current_lease = model.keys.get(key, (None, 0))
         model.keys[key] = value, current_lease or (lease and TTL)
     model.check()
+
+
+def test_lost_delete_is_found_and_undone_with_its_ttls(api, store):
+    store.put_many({"/f/a": b"1", "/f/b": b"1"})
+    store.put_with_ttl("/f/c", b"1", HOUR_MS)
+    request = confirm(api.preview_delete({"prefix": "/f/"}), prefix="/f/")
+    store.delete("/f/a")
+    assert api.find_delete(request) == {"deleted": 0}
+    lost_result = api.delete_folder(request)
+    store.put("/f/later", b"1")
+    store.delete("/f/later")
+
+    result = api.find_delete(request)
+    assert result | {"ttls": ""} == lost_result | {"ttls": ""}
+    with pytest.raises(InvalidArgument, match="ttls"):
+        api.undo_delete(confirm(result, prefix="/f/") | {"ttls": "1:soon"})
+    undos = [api.undo_delete(confirm(result, prefix="/f/")) for _ in range(2)]
+    assert [(undo["created"], undo["unchanged"], undo["skipped"]) for undo in undos] == [(2, 0, []), (0, 2, [])]
+    assert HOUR_MS / 2 < store.lease_time_to_live(store.get("/f/c").lease).ttl_ms <= HOUR_MS
 
 
 def test_undo_keeps_key_written_after_its_plan(api, store, monkeypatch):
@@ -391,7 +410,8 @@ def test_folder_operations_respect_permissions(run, tmp_path, monkeypatch):
             for forbidden_call in (lambda: delete(api, "/shared/"), lambda: api.export_folder({"prefix": "/"})):
                 with pytest.raises(PermissionDenied):
                     forbidden_call()
-            assert api.undo_delete(confirm(delete(api, "/app/"), prefix="/app/"))["created"] == 1
+            store.put_with_ttl("/app/session", b"1", HOUR_MS)
+            assert api.undo_delete(confirm(delete(api, "/app/"), prefix="/app/"))["created"] == 2
             file = upload(dump_of({b"/app/a": b"2", b"/shared/a": b"2", b"/secret": b"2"}))
             preview = api.preview_import(file)
             assert listed_keys(preview["overwritten"]) == [b"/app/a"]
