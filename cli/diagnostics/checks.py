@@ -92,6 +92,12 @@ CHECKS: dict[str, Callable[[Survey], list[Finding]]] = {
 
 def run_checks(survey: Survey) -> list[CheckResult]:
     """Run every check that the survey has data for. Results are sorted by severity, with quorum loss first."""
+    if survey.key_rejection:
+        # The other checks would mistake the missing reports for an outage.
+        text = f"cannot check the cluster, because authentication failed: {survey.key_rejection}"
+        advice = "run the command again with a valid access key (--key-file); other clients may be unaffected"
+        return [CheckResult("access key", PROBLEM, text, advice)]
+
     results = [
         CheckResult(name, *(adapt_advice(finding, survey.data_dir) if survey.data_dir else finding))
         for name, check in CHECKS.items()

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY, SPACE_AVAILABLE, separate_remedy
-from danube_raft.wire.status import KILLED, OUT_OF_MEMORY, PLANNED_TRANSFER
+from danube_raft.wire.status import KILLED, OUT_OF_MEMORY, PLANNED_STOP, PLANNED_TRANSFER
 
 from ..output import format_duration
-from .election_log import merge_election_events
+from .election_log import AFTER_RESTART, merge_election_events
 from .finding import NOTE, OK, WARNING, Finding, findings_or_ok
-from .survey import Survey
+from .survey import Survey, SurveyedNode
 
 RECENT_EVENT_WINDOW_MS = 900_000
 """How long an election or a restart is reported as a warning."""
@@ -47,14 +49,31 @@ def check_elections(survey: Survey) -> list[Finding]:
     election_count = sum(line.event == "elected" for line in recent_events)
     count_text = f" ({election_count} elections {_WINDOW_TEXT})" if election_count > 1 else ""
     text = f"{format_duration(cause.age_ms)} ago, {cause.text}{count_text}"
-    if cause.cause_code == PLANNED_TRANSFER:
+    # `check_restarts` warns about a restart that was not planned.
+    if cause.cause_code in (PLANNED_TRANSFER, AFTER_RESTART):
         return [Finding(NOTE, text)]
     return [Finding(WARNING, text, "if it recurs, fix that cause; each node logs every election")]
 
 
+def _diagnose_node_restart(node: SurveyedNode) -> Iterator[Finding]:
+    diagnostics = node.diagnostics
+    if not diagnostics.get("previous_stop"):
+        return
+    age_ms = diagnostics["wall_ms"] - diagnostics["started_at_ms"]
+    if age_ms >= RECENT_EVENT_WINDOW_MS:
+        return
+
+    text = f"{node.name} restarted {_describe_age(age_ms)}"
+    if diagnostics["previous_stop"] == PLANNED_STOP:
+        yield Finding(NOTE, f"{text}, after a clean shutdown")
+    else:
+        advice = "unless an operator killed it, check its log, and whether its host rebooted or ran out of memory"
+        yield Finding(WARNING, f"{text}, without a clean shutdown", advice)
+
+
 def check_restarts(survey: Survey) -> list[Finding]:
-    """Report processes that a supervisor has restarted recently."""
-    findings = []
+    """Report nodes that have restarted recently, and processes that a supervisor has restarted."""
+    findings = [finding for node in survey.nodes for finding in _diagnose_node_restart(node)]
     for node in survey.nodes_with_diagnostics:
         diagnostics = node.diagnostics
         if not diagnostics.get("restart_at_ms"):
@@ -74,7 +93,10 @@ def check_restarts(survey: Survey) -> list[Finding]:
             advice = _ADVICE_BY_RESTART_CODE.get(diagnostics["restart_code"], "check its log")
             findings.append(Finding(WARNING, *separate_remedy(text, advice)))
 
-    return findings_or_ok(findings, f"no restarts {_WINDOW_TEXT}") if survey.nodes_with_diagnostics else []
+    ok_text = f"no restarts {_WINDOW_TEXT}"
+    if unknown_names := [node.name for node in survey.nodes if "started_at_ms" not in node.diagnostics]:
+        ok_text = f"no known restarts {_WINDOW_TEXT}; no start time from {', '.join(unknown_names)}"
+    return findings_or_ok(findings, ok_text) if survey.nodes_with_diagnostics else []
 
 
 def check_snapshot_and_digest_jobs(survey: Survey) -> list[Finding]:

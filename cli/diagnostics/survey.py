@@ -149,6 +149,12 @@ class Survey:
         return [node for node in self.nodes if node.status]
 
     @property
+    def key_rejection(self) -> str:
+        """If no node accepts this client's access key, the error of a node that rejects it; otherwise empty."""
+        errors = (node.error for node in (*self.nodes, *self.rejecting_endpoints) if node.has_rejected_key)
+        return "" if self.responding_nodes else next(errors, "")
+
+    @property
     def voters(self) -> list[SurveyedNode]:
         return [node for node in self.nodes if node.member.get("kind") == "voter"]
 

@@ -78,7 +78,7 @@ def _sort_key(row: dict[str, Any], sort_column: SortColumn) -> tuple[float, floa
 
 def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn = SortColumn.REQUESTS) -> ClusterLoad:
     """Return the combined load of all responding nodes. If no node reports its load, raise one node's error."""
-    from danube_raft.errors import DanubeRaftError, NoConnection, PermissionDenied
+    from danube_raft.errors import DanubeRaftError, NoConnection, PermissionDenied, Unauthenticated
 
     from .space import find_usage
     from .survey import SurveyedNode, map_concurrently
@@ -90,7 +90,7 @@ def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn =
                 # on the node.
                 return PermissionDenied("cannot read the load: this requires the access key of an admin")
             if not node.status:
-                return NoConnection(node.error)
+                return Unauthenticated(node.error) if node.has_rejected_key else NoConnection(node.error)
             return cast("NodeUsage", node.fetch_report(store, "usage"))
         except DanubeRaftError as error:
             return error

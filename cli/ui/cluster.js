@@ -88,7 +88,7 @@ function showCluster({checks, nodes, elections}) {
   const formatIfKnown = (metric, format) => (metric == null ? null : format(metric));
   const stateLabel = node =>
     !node.answers
-      ? span("problem", "not responding")
+      ? span("problem", node.has_rejected_key ? "rejects the access key" : "not responding")
       : node.reachable === false
         ? span("problem", "partitioned")
         : node.is_stuck

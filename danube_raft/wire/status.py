@@ -29,6 +29,10 @@ CLIENT_CONNECTIONS = "client_connections"
 PEER_MESSAGES_UNSENT = "peer_messages_unsent"
 """The entry of `counters` that counts the messages that could not be sent to peers."""
 
+PLANNED_STOP = "planned"
+UNPLANNED_STOP = "unplanned"
+"""The values of `previous_stop`."""
+
 
 class HistogramCounts(TypedDict):
     """A latency histogram."""
@@ -585,6 +589,10 @@ class SupervisorDiagnostics(
     """The cause of the last restart: `out_of_memory`, `killed` (from outside), `space_available`, or else `other`."""
     restart_at_ms: int
     """Unix time in milliseconds of the last restart; 0 if there was none."""
+    started_at_ms: int
+    """Unix time in milliseconds at which the whole node started. Absent before release 0.12.0."""
+    previous_stop: str
+    """How the node had stopped before that: `planned` (on request) or `unplanned`; empty if it had never run."""
     etcd_unready: str
     """Why the etcd port keeps the node from being ready; empty if it does not."""
     etcd_unready_remedy: str
@@ -613,7 +621,10 @@ class NodeDiagnostics(ConsensusDiagnostics, SupervisorDiagnostics, HostDiagnosti
     """
 
     requests: Sequence[Sequence[float]]
-    """Rows of age in ms, requests, errors, and the count, sum and maximum in ms of the write latencies."""
+    """Rows of age in ms, requests, errors, and the count, sum and maximum in ms of the write latencies.
+
+    The requests exclude those that monitor the cluster, such as `status`.
+    """
     connections_max: int
     """The setting `connections_max`; with 0, the maximum follows from `descriptors_max`."""
     watch_memory_bytes: int

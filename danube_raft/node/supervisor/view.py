@@ -19,6 +19,8 @@ from danube_raft.node.transport.loopback import LoopbackClient
 from danube_raft.wire.local import Faults, KeyRecipients
 from danube_raft.wire.status import (
     OTHER_CAUSE,
+    PLANNED_STOP,
+    UNPLANNED_STOP,
     BackupStatus,
     DroppedLogLines,
     EtcdStatus,
@@ -127,6 +129,8 @@ class NodeView:
         self._restarted_at: Instant | None = None
         self.stopped_boot_epoch = 0
         """The last boot epoch that ended with a requested shutdown; 0 if none is known."""
+        self._started_at = Instant.now()
+        self._previous_stop = ""
         self.exit_reason = ""
         """Why the core processes last exited."""
         self._snapshot_failed_at: Instant | None = None
@@ -144,6 +148,8 @@ class NodeView:
         self.key_delivery_status: Callable[[], KeyDeliveryStatus] = KeyDeliveryStatus
 
     def record_start(self, identity: Identity, processes: tuple[ProcessView, ...]) -> None:
+        if not self.identity.boot_epoch and identity.boot_epoch > 1:
+            self._previous_stop = PLANNED_STOP if identity.boot_epoch == self.stopped_boot_epoch + 1 else UNPLANNED_STOP
         self.identity = identity
         self.processes = processes
         self.phase = RUNNING
@@ -195,6 +201,8 @@ class NodeView:
             "restart_reason": self.last_restart.reason,
             "restart_code": self.last_restart.code,
             "restart_at_ms": self._restarted_at.to_unix_ms() if self._restarted_at else 0,
+            "started_at_ms": self._started_at.to_unix_ms(),
+            "previous_stop": self._previous_stop,
             "etcd_unready": self.etcd_unready_reason.text,
             "etcd_unready_remedy": self.etcd_unready_reason.remedy,
             **self.key_delivery_status(),

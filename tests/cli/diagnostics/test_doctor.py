@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from danube_raft import MetadataStore
-from danube_raft.errors import NoConnection
+from danube_raft.errors import NoConnection, Unauthenticated
 from danube_raft_cli.diagnostics import availability, checks, top
 from danube_raft_cli.diagnostics.availability import explain_missing_quorum
 from danube_raft_cli.diagnostics.survey import (
@@ -615,6 +615,38 @@ def test_restart_after_space_was_freed_is_no_warning(healthy_survey):
     diagnostics |= {"restart_code": "space_available"}
     diagnostics |= {"restarts": 2, "restart_at_ms": diagnostics["wall_ms"]}
     assert [finding.level for finding in checks.check_restarts(healthy_survey)] == ["note"]
+
+
+@pytest.mark.parametrize(
+    ("previous_stop", "age_ms", "level"),
+    [("", 0, "ok"), ("planned", 0, "note"), ("unplanned", 0, "warning"), ("unplanned", 900_000, "ok")],
+)
+def test_restart_of_whole_node_is_reported(healthy_survey, previous_stop, age_ms, level):
+    diagnostics = healthy_survey.nodes[1].diagnostics
+    diagnostics |= {"previous_stop": previous_stop, "started_at_ms": diagnostics["wall_ms"] - age_ms}
+    assert [finding.level for finding in checks.check_restarts(healthy_survey)] == [level]
+
+
+def test_node_without_start_time_is_not_said_to_have_kept_running(healthy_survey):
+    healthy_survey.nodes[1].diagnostics.pop("started_at_ms", None)
+    (finding,) = checks.check_restarts(healthy_survey)
+    assert re.match("no known restarts.*host2:7750", finding.text)
+
+
+@pytest.mark.parametrize(("boot_epoch", "level"), [(1, "ok"), (2, "note")])
+def test_election_without_witness_is_reported_unless_cluster_is_new(healthy_survey, boot_epoch, level):
+    healthy_survey.leader.status["boot_epoch"] = boot_epoch
+    healthy_survey.leader.diagnostics |= election_report((5, 2, "found", "this node is the leader"))
+    assert [finding.level for finding in checks.check_elections(healthy_survey)] == [level]
+
+
+def test_rejected_access_key_is_not_reported_as_outage(healthy_survey):
+    for node in healthy_survey.nodes:
+        node.status, node.diagnostics, node.error = {}, {}, "no such key"
+        node.has_rejected_key = node is not healthy_survey.nodes[0]
+    assert [finding.check for finding in checks.run_checks(healthy_survey)] == ["access key"]
+    with pytest.raises(Unauthenticated, match="no such key"):
+        top.collect_load(None, healthy_survey)
 
 
 def test_follower_in_a_long_pause_is_reported_as_late(healthy_survey):

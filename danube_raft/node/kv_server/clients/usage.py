@@ -68,7 +68,10 @@ _BLOCKING_OPERATIONS: Final = (
     LONG_POLL_OPERATIONS | {"lock"} | {op for op, declaration in OPERATIONS.items() if declaration.kind == WATCH}
 )
 """Operations that block by design, and are not ranked among the slowest requests."""
-_MONITORING_OPERATIONS: Final = frozenset(("usage", "diagnostics", "member_report"))
+MONITORING_OPERATIONS: Final = frozenset(
+    ("status", "diagnostics", "usage", "members", "member_report", "member_history", "whoami")
+)
+"""What `doctor`, `top` and the web UI poll. These requests do not count as load."""
 
 Row = list[int]
 RequestOrigin = tuple[Envelope, str, int, Request]
@@ -209,7 +212,7 @@ class Usage:
         """Count a request of `size` bytes that is sampled with this weight, or is large."""
         envelope, key, socket_fd, request = origin
         op = request[OP]
-        if op in _MONITORING_OPERATIONS:
+        if op in MONITORING_OPERATIONS:
             return
         if size >= LARGE_MESSAGE_BYTES:
             sample_weight = 1
@@ -249,7 +252,7 @@ class Usage:
         """Count a response of `size` bytes that is sampled with this weight, is large, or is an error."""
         envelope, key, socket_fd, request = origin
         op = request[OP]
-        if op in _MONITORING_OPERATIONS:
+        if op in MONITORING_OPERATIONS:
             return
         if is_error or size >= LARGE_MESSAGE_BYTES:
             sample_weight = 1
