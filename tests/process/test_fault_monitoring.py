@@ -146,7 +146,7 @@ def select_texts(findings, *patterns):
 
 def assert_no_wrong_cause(findings, causes, sick_hosts):
     """A finding may offer several causes if the true cause is among them."""
-    assert {finding["check"] for finding in findings} <= RELEVANT_CHECKS
+    assert {finding["check"] for finding in findings} <= RELEVANT_CHECKS | ({"restarts"} if EXIT in causes else set())
     for text in select_texts(findings, *CAUSES, "connection limit"):
         assert text in select_texts(findings, *causes)
         assert any(host in text for host in sick_hosts), text

@@ -73,6 +73,20 @@ def test_usage_requests_are_not_counted(node):
     assert read_usage(node)["clients"] == read_usage(node)["clients"]
 
 
+def test_polling_is_neither_load_nor_part_of_the_request_rate(node):
+    def count_sampled_requests():
+        node.advance(6_000)
+        node.call("status")  # takes a sample
+        return sum(row[1] for row in node.call("diagnostics")[2]["requests"])
+
+    count_before = count_sampled_requests()
+    for op in ("status", "members", "member_history", "whoami", "diagnostics"):
+        node.call(op)
+    assert read_usage(node)["clients"] == ()
+    node.call("get", "/a")
+    assert count_sampled_requests() == count_before + 1
+
+
 def test_long_poll_is_counted_on_response_and_not_ranked_slow(node):
     node.send(
         "watch_poll", "/topics/", node.machine.revision, 60_000, envelope=etcd_envelope("poller"), timeout_ms=60_000

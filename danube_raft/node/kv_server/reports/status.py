@@ -106,9 +106,7 @@ class StatusService(Service):
         self._unsent_request_ids.clear()
         self._next_status_request_id += 2
 
-    def exclude_from_samples(
-        self, serve: Callable[[ClientRequest, int], None]
-    ) -> Callable[[ClientRequest, int], None]:
+    def exclude_from_samples(self, serve: Callable[[ClientRequest, int], None]) -> Callable[[ClientRequest, int], None]:
         """Wrap the handler of a monitoring operation. Other requests thus pay nothing for the distinction."""
 
         def count_and_serve(request: ClientRequest, now: int) -> None:
