@@ -1,34 +1,31 @@
-// The Load, Locks and Changes views.
+// The Load and Locks views.
 
-import {$, callApi, h, paragraph, refreshChildren, setChildren, span, table} from "./dom.js";
-import {
-  errorMessage,
-  formatBytes,
-  formatCount,
-  formatDuration,
-  formatTimestamp,
-  plural,
-  preview,
-  renderAuthor,
-  renderInlineCode,
-} from "./format.js";
+import {$, h, paragraph, refreshChildren, setChildren, span, table} from "./dom.js";
+import {errorMessage, formatBytes, formatCount, formatDuration, formatTimestamp, preview} from "./format.js";
+import {keepCurrent} from "./freshness.js";
 import {hex, keyLink, keysHref, leaseLink, parentFolder} from "./route.js";
 
-const MAX_EVENTS = 100,
-  MAX_ROWS = 20;
+const MAX_ROWS = 20;
 
-export async function refreshLoad() {
-  let load;
-  try {
-    load = await callApi("load", {sort: $("sort").value});
-  } catch (error) {
-    return setChildren(
+export function showLoad(sort = "requests") {
+  $("sort").value = sort;
+  $("window").textContent = "";
+  setChildren($("usage"), paragraph("faint", "Loading…"));
+  const showError = error =>
+    setChildren(
       $("usage"),
       error.kind === "PermissionDenied"
         ? paragraph("faint", "Only admins can view load statistics.")
         : errorMessage(error),
     );
-  }
+  const load = async read => {
+    const statistics = await read("load", {sort});
+    return () => renderLoad(statistics);
+  };
+  keepCurrent($("usage"), load, {showError, loadMs: 8000});
+}
+
+function renderLoad(load) {
   const address = row => [
     span(
       "data",
@@ -92,82 +89,25 @@ function waiterList(lock) {
   ];
 }
 
-export async function refreshLocks() {
-  try {
-    const {locks, is_all} = await callApi("locks");
-    refreshChildren(
-      $("held"),
-      table(
-        [
-          ["Name", "wide", lock => keyLink(lock.key, lock.name)],
-          ["Holder", "", lockOwner],
-          ["Lease", "", lock => leaseLink(lock.lease)],
-          ["Queued at", "short", lock => formatTimestamp(lock.created_at_ms)],
-          ["Lease expires in", "number", lock => lock.lease && formatDuration(lock.left_ms)],
-          ["Waiters", "wide", waiterList],
-        ],
-        locks,
-        "No locks are held.",
-      ),
-      !is_all &&
-        paragraph("warning", "This list may be incomplete, because the store has too many locks or leased keys."),
-    );
-  } catch (error) {
-    setChildren($("held"), errorMessage(error));
-  }
-}
+const LOCK_COLUMNS = [
+  ["Name", "wide", lock => keyLink(lock.key, lock.name)],
+  ["Holder", "", lockOwner],
+  ["Lease", "", lock => leaseLink(lock.lease)],
+  ["Queued at", "short", lock => formatTimestamp(lock.created_at_ms)],
+  ["Lease expires in", "number", lock => lock.lease && formatDuration(lock.left_ms)],
+  ["Waiters", "wide", waiterList],
+];
+const INCOMPLETE_TEXT = "This list may be incomplete, because the store has too many locks or leased keys.";
 
-let stream = null;
-export const stopWatching = () => stream?.close();
-
-export function watchChanges(id) {
-  const events = [];
-  let total = 0,
-    isSampled = false;
-  const setStatus = (kind, text) => setChildren($("following"), span(kind, renderInlineCode(text)));
-  // Build only the new rows, because rebuilding all rows several times a second is too slow on a phone.
-  const renderEvents = () => {
-    const newTable = table(
-      [
-        ["Time", "short bare", event => (event.time_ms ? formatTimestamp(event.time_ms) : span("faint", "unknown"))],
-        ["Revision", "short", event => String(event.mod_revision)],
-        ["Change", "bare", event => span(event.kind === "put" ? "ok" : "problem", event.kind)],
-        ["By", "bare", renderAuthor],
-        ["Key", "wide", event => keyLink(event.key)],
-        ["Value", "wide", event => event.kind === "put" && preview(event.value)],
-      ],
-      events.splice(0),
-      "No retained changes.",
-    );
-    const rows = $("events").querySelector("tbody");
-    if (!rows) return setChildren($("events"), newTable);
-    rows.prepend(...newTable.querySelectorAll("tbody tr"));
-    [...rows.children].slice(MAX_EVENTS).forEach(row => row.remove());
-  };
-  setChildren($("events"));
-  setStatus("", "Connecting…");
-  stream = new EventSource(`changes?prefix_id=${id}`);
-  stream.onerror = () => setStatus("problem", "`danube-raft ui` is not responding.");
-  stream.onmessage = message => {
-    const batch = JSON.parse(message.data);
-    if (batch.error != null) {
-      stream.close();
-      return setStatus("problem", batch.error);
-    }
-    total += batch.count;
-    isSampled ||= total > MAX_EVENTS || batch.count > batch.events.length;
-    events.unshift(...batch.events.reverse());
-    events.length = Math.min(events.length, MAX_EVENTS);
-    if (!batch.is_connected)
-      setStatus("warning", "Disconnected from the cluster. The watch resumes when a node is available.");
-    else setStatus("", `${plural(total, "new change")} so far` + (isSampled ? "; only some are listed." : "."));
-    // Do not update the table while it has focus, so that a keyboard user can reach a link.
-    if ($("pause").ariaPressed !== "true" && !$("events").contains(document.activeElement)) renderEvents();
-  };
-  $("pause").onclick = () => {
-    const isPaused = $("pause").ariaPressed !== "true";
-    $("pause").ariaPressed = String(isPaused);
-    $("pause").textContent = isPaused ? "Resume" : "Pause";
-    if (!isPaused) renderEvents();
-  };
+export function showLocks() {
+  setChildren($("held"), paragraph("faint", "Loading…"));
+  keepCurrent($("held"), async read => {
+    const {locks, is_all} = await read("locks");
+    return () =>
+      refreshChildren(
+        $("held"),
+        table(LOCK_COLUMNS, locks, "No locks are held."),
+        !is_all && paragraph("warning", INCOMPLETE_TEXT),
+      );
+  });
 }

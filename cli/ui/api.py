@@ -9,16 +9,18 @@ from __future__ import annotations
 import base64
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 import typer
 
+from danube_raft.client.core import operation
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.record import LockInfo, sort_lock_queue
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Key, when
+from danube_raft.client.value import RAW
 from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseNotFound
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.permissions import EffectivePermissions
@@ -26,6 +28,7 @@ from danube_raft.node.condition import FULL_DISK, LOW_SPACE
 from danube_raft.wire import permissions
 from danube_raft.wire.arguments import WRITE_ACCESS
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
+from danube_raft.wire.client import SESSION
 from danube_raft.wire.status import CLIENT_CONNECTIONS
 
 from ..diagnostics.checks import LEVELS, CheckResult, run_checks
@@ -38,10 +41,11 @@ from ..migrate.key_kinds import can_return_to_lease
 from ..options import parse_duration_ms
 from ..output import format_key
 from . import dump_file, folder_delete
-from .changes import stream_changes
+from .changes import list_changes
 from .fields import Query, key_field, key_json, parse_number, record_json
 from .leases import list_leases
 from .search import search_page
+from .staleness import StalenessProbe
 from .versions import deleted_keys, list_versions, version_at
 
 MAX_SURVEY_AGE_S = 1.0
@@ -59,6 +63,7 @@ MAX_LISTED_WAITERS = 10
 MAX_PREVIEW_BYTES = 2_000
 """The length at which a value in a list is truncated."""
 _KEY_EXISTS_MESSAGE = "this key already exists"
+_KEY_GONE_MESSAGE = "this key no longer exists, so nothing was written"
 
 
 def _parse_ttl_ms(text: str) -> int:
@@ -76,6 +81,14 @@ def _parse_upload(fields: Query) -> Dump:
     except ValueError:
         raise InvalidArgument("the field `file` is not valid base64") from None
     return dump_file.parse_file(content, fields.get("name", "the file"))
+
+
+def _parse_folder(query: Query) -> bytes:
+    """The field `prefix`, which must end with a slash, because `/topics` would include `/topics_archive/`."""
+    prefix = key_field(query, "prefix")
+    if not prefix.endswith(b"/"):
+        raise InvalidArgument("cannot delete a prefix that is no folder: select a folder, whose name ends with a slash")
+    return prefix
 
 
 def _severity_sort_key(result: CheckResult) -> tuple[int, int]:
@@ -123,7 +136,7 @@ class UiApi:
             "cluster": self.cluster, "load": self.load, "folder": self.folder, "key": self.key, "locks": self.locks,
             "me": self.whoami, "search": self.search, "history": self.history, "version": self.version,
             "deleted": self.deleted, "leases": self.leases, "export": self.export_folder,
-            "preview_delete": self.preview_delete,
+            "preview_delete": self.preview_delete, "changes": self.changes,
         }  # fmt: skip
         self.write_handlers: dict[str, Callable[[Query], Any]] = {
             "put": self.put,
@@ -137,6 +150,7 @@ class UiApi:
         }
         self._store = store
         self._endpoints = endpoints
+        self._staleness = StalenessProbe(store)
         self._surveyor = Surveyor(store, endpoints, keyring=keyring)
         self._survey_lock = threading.Lock()
         self._cached_survey: Survey | None = None
@@ -145,8 +159,11 @@ class UiApi:
     def _recent_survey(self, max_age_s: float = MAX_SURVEY_AGE_S) -> Survey:
         with self._survey_lock:
             if self._cached_survey is None or time.monotonic() - self._surveyed_at > max_age_s:
+                started_at = time.monotonic()
                 self._cached_survey = self._surveyor.collect()
                 self._surveyed_at = time.monotonic()
+                if self._cached_survey.leader is not None:
+                    self._staleness.note_leader(started_at)
             return self._cached_survey
 
     def _load_caller(self) -> _Caller:
@@ -216,7 +233,9 @@ class UiApi:
 
     def locks(self, _: Query) -> dict[str, Any]:
         """All locks that the user may see."""
-        pages = [self._store.lock_list(prefix) for prefix in self._readable_prefixes(b"")]
+        staleness = self._staleness.measure()
+        requests = [operation.lock_list(RAW, prefix) for prefix in self._readable_prefixes(b"")]
+        pages = [self._store._send(request, SESSION) for request in requests]  # noqa: SLF001 -- `lock_list` takes no level
         held_locks = [lock for page, _ in pages for lock in page]
         contended_locks = [lock for lock in held_locks if lock.waiting][:MAX_LOCK_QUEUES]
         waiters = {lock.name: self._waiters(lock) for lock in contended_locks}
@@ -230,11 +249,12 @@ class UiApi:
             }
             for lock in held_locks
         ]
-        return {"locks": locks, "is_all": all(is_complete for _, is_complete in pages)}
+        return {"locks": locks, "is_all": all(is_complete for _, is_complete in pages), "staleness": staleness}
 
     def _waiters(self, lock: LockInfo) -> list[dict[str, Any]]:
         """The first waiters of a lock, in queue order."""
-        queue = sort_lock_queue(lock.name, self._store.get_prefix(f"{lock.name}/", limit=MAX_QUEUE_KEYS))
+        records = self._store.get_prefix(f"{lock.name}/", limit=MAX_QUEUE_KEYS, consistency=SESSION)
+        queue = sort_lock_queue(lock.name, records)
         waiters = [record for record in queue if record.key != lock.holder.key]
         return [record_json(record, MAX_PREVIEW_BYTES // 10) for record in waiters[:MAX_LISTED_WAITERS]]
 
@@ -249,19 +269,19 @@ class UiApi:
         find_missing = self._load_caller().permissions.find_missing
         write_prefix = permissions.RequiredPermission(permissions.WRITE, to_key(prefix), is_prefix=True)
         return {
-            "may_delete": bool(prefix) and find_missing((write_prefix,)) is None,
+            "may_delete": prefix.endswith(b"/") and find_missing((write_prefix,)) is None,
             "may_import": find_missing(permissions.ANY_WRITER) is None,
             "max_file_bytes": dump_file.MAX_FILE_BYTES,
         }
 
     def preview_delete(self, query: Query) -> dict[str, Any]:
         """What deleting the keys below `prefix` would do, and the revision to confirm."""
-        return folder_delete.preview_delete(self._store, key_field(query, "prefix"))
+        return folder_delete.preview_delete(self._store, _parse_folder(query))
 
     def delete_folder(self, fields: Query) -> dict[str, Any]:
         """Delete the keys below `prefix`, unless one is newer than the previewed `revision`."""
         revision = parse_number(fields.get("revision", ""))
-        return folder_delete.delete_folder(self._store, key_field(fields, "prefix"), revision)
+        return folder_delete.delete_folder(self._store, _parse_folder(fields), revision)
 
     def find_delete(self, fields: Query) -> dict[str, Any]:
         """Whether the keys below `prefix` were deleted after the previewed `revision`."""
@@ -294,12 +314,13 @@ class UiApi:
     def folder(self, query: Query) -> dict[str, Any]:
         """The next page of keys and folders below `prefix`, from `start`. Folder names end with a slash."""
         prefix = key_field(query, "prefix")
+        staleness = self._staleness.measure()
         paths = self._granted_paths(prefix)
-        folder_fields = {"prefix": key_json(prefix), **self._folder_permissions(prefix)}
+        folder_fields = {"prefix": key_json(prefix), "staleness": staleness, **self._folder_permissions(prefix)}
         if paths is not None:
             readable_prefixes = set(map(key_bytes, self._readable_prefixes(prefix)))
             entries = [
-                {**key_json(path), "keys": self._store.count(to_key(path)) if path in readable_prefixes else None}
+                {**key_json(path), "keys": self._count_keys(path) if path in readable_prefixes else None}
                 for path in paths
             ]
             return {**folder_fields, "entries": entries, "next": None, "keys": None}
@@ -313,12 +334,17 @@ class UiApi:
             **folder_fields,
             "entries": entries,
             "next": None if start_key is None else start_key.hex(),
-            "keys": self._store.count(to_key(prefix)),
+            "keys": self._count_keys(prefix),
         }
+
+    def _count_keys(self, prefix: bytes) -> int:
+        return self._store.count(to_key(prefix), consistency=SESSION)
 
     def _read_entries(self, prefix: bytes, start_key: bytes, limit: int) -> tuple[list[dict[str, Any]], bytes | None]:
         """Group the next keys into entries. Also returns the key to continue from, or None at the end."""
-        records = self._store.range(to_key(start_key), prefix_end(to_key(prefix)), limit=limit + 1, keys_only=True)
+        records = self._store.range(
+            to_key(start_key), prefix_end(to_key(prefix)), limit=limit + 1, keys_only=True, consistency=SESSION
+        )
         entries: dict[bytes, int | None] = {}
         """The number of keys in each folder, or None for an entry that is a key."""
 
@@ -337,21 +363,23 @@ class UiApi:
             start_key = key + b"\0"
             if slash_index >= 0:
                 # The last folder may have more keys. Count them and skip to its end: "0" is the byte after "/".
-                entries[name] = self._store.count(to_key(name))
+                entries[name] = self._count_keys(name)
                 start_key = name[:-1] + b"0"
         return _entries_json(entries), start_key
 
     def key(self, query: Query) -> dict[str, Any]:
         """A record with its lease, and whether the user may write the key."""
         key = to_key(key_field(query, "key"))
-        record = self._store.get(key)
+        staleness = self._staleness.measure()
+        record = self._store.get(key, consistency=SESSION)
         write_key = permissions.RequiredPermission(permissions.WRITE, key)
         response: dict[str, Any] = {
             "key": key_json(key),
             "may_write": self._load_caller().permissions.find_missing((write_key,)) is None,
             "record": None if record is None else record_json(record, None),
+            "staleness": staleness,
         }
-        if record is not None and record.lease:
+        if record is not None and record.lease and staleness is None:
             # This can fail because the lease may belong to another user, and its remaining TTL requires a leader.
             with suppress(DanubeRaftError):
                 lease = self._store.lease_time_to_live(record.lease)
@@ -359,8 +387,9 @@ class UiApi:
         return response
 
     def search(self, query: Query) -> dict[str, Any]:
-        """The next keys below `prefix` whose name contains `text`."""
-        return search_page(self._store, self._load_caller().permissions, query)
+        """The next keys below `prefix` whose name or value contains `text`."""
+        staleness = self._staleness.measure()
+        return {**search_page(self._store, self._load_caller().permissions, query), "staleness": staleness}
 
     def deleted(self, query: Query) -> dict[str, Any]:
         """The deleted keys below `prefix` whose name contains `text`."""
@@ -395,6 +424,8 @@ class UiApi:
             raise InvalidArgument("only a new key can get a TTL")
 
         old_record = self._store.get(key)
+        if revision and old_record is None:
+            raise DanubeRaftError(_KEY_GONE_MESSAGE)
         requires_json = not fields.get("force") and (old_record is None or is_json(old_record.raw or b""))
         if requires_json and not is_json(raw):
             return {"is_no_json": True}
@@ -445,16 +476,19 @@ class UiApi:
         if not self._store.txn(when(condition).then(step)):
             if not revision:
                 raise DanubeRaftError(_KEY_EXISTS_MESSAGE)
+            if self._store.get(key, consistency=SESSION) is None:
+                raise DanubeRaftError(_KEY_GONE_MESSAGE)
             raise DanubeRaftError(
                 "another client has changed this key in the meantime, so nothing was written: copy any edits, then "
                 "reload the key"
             )
 
-    def changes(self, query: Query, last_event_id: str) -> Iterator[tuple[int, dict[str, Any]]]:
-        """Yield (revision, batch) for the changes below `prefix`. A browser that reconnects sends `last_event_id`."""
+    def changes(self, query: Query) -> dict[str, Any]:
+        """A page of the changes below `prefix`."""
+        staleness = self._staleness.measure()
         prefix = key_field(query, "prefix")
         prefixes = self._readable_prefixes(prefix) or [to_key(prefix)]
-        return stream_changes(self._store, prefixes, parse_number(last_event_id))
+        return {**list_changes(self._store, prefixes, query), "staleness": staleness}
 
 
 def _entries_json(entries: Mapping[bytes, int | None]) -> list[dict[str, Any]]:

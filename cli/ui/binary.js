@@ -17,6 +17,12 @@ export function decodeBase64(base64) {
   }
 }
 
+// The bytes of a value from the server or the editor, one character for each.
+export const valueBytes = ({text, encoding}) =>
+  encoding === "base64"
+    ? decodeBase64(text)
+    : Array.from(new TextEncoder().encode(text), byte => String.fromCharCode(byte)).join("");
+
 const formatOffset = offset => offset.toString(16).padStart(6, "0");
 
 export function hexRow(bytes, offset, width) {

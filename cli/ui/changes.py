@@ -1,89 +1,88 @@
-"""The stream behind the Changes view: the newest retained changes, then batches of new ones.
+"""The pages of the Changes view, newest first.
 
-The view is for people, so a batch holds only its latest events. `danube-raft history --follow` omits nothing.
+The browser polls for the changes after the revision that it has. A stream would hold one of the six connections that a
+browser opens to a server, so six tabs would block each other. A revision can have more changes than a page, so a
+position is a revision and the number of its newest changes to skip.
 """
 
 from __future__ import annotations
 
-import time
-from collections import deque
-from collections.abc import Collection, Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from danube_raft.client.record import AuditRecord, Event
+from danube_raft.client.record import Event
 from danube_raft.client.sync.store import MetadataStore
-from danube_raft.errors import Compacted, DanubeRaftError
+from danube_raft.errors import Compacted
 
 from ..audit_records import audit_to_json, read_audit_records
 from ..key_history import compaction_revision, retained_changes
-from .fields import record_json
+from .fields import Query, parse_number, record_json
 
-MAX_PAST_EVENTS = 100
-"""The most retained changes that the view opens with."""
-BATCH_INTERVAL_S = 0.5
-MAX_BATCH_EVENTS = 25
-"""The most events sent per BATCH_INTERVAL_S. A larger batch is reduced to its latest events and a total count."""
-KEEP_ALIVE_INTERVAL_S = 5.0
-"""A stream sends a message at least this often, so that the server notices a closed browser tab."""
+PAGE_EVENTS = 100
 MAX_PREVIEW_BYTES = 200
 
 
-def stream_changes(
-    store: MetadataStore, prefixes: Sequence[str | bytes], last_revision: int
-) -> Iterator[tuple[int, dict[str, Any]]]:
-    """Yield (revision, batch) for the changes after `last_revision`. If that is 0, start with retained changes."""
-    if not last_revision:
-        last_revision = store.revision()
-        past_events = _read_past_events(store, prefixes, last_revision)
-        yield last_revision, {"events": _events_json(store, past_events), "count": 0, "is_connected": True}
+def list_changes(store: MetadataStore, prefixes: Sequence[str | bytes], query: Query) -> dict[str, Any]:
+    """The newest changes after the revision `after`, up to `revision` or now, without the `skip` newest.
 
-    with store.watch(prefixes, from_revision=last_revision + 1) as watch:
-        sent_at = 0.0
-        while not watch.closed:
-            newest_events: deque[Event] = deque(maxlen=MAX_BATCH_EVENTS)
-            event_count = 0
-            deadline = time.monotonic() + BATCH_INTERVAL_S
-            while (remaining_s := deadline - time.monotonic()) > 0 and not watch.closed:
-                events = watch.changes(max(1, round(1_000 * remaining_s)))
-                newest_events += events
-                event_count += len(events)
+    `is_complete` means that the page reaches back to `after`, or without `after` to the oldest retained change.
+    """
+    after, revision, skipped_count = (parse_number(query.get(name, "")) for name in ("after", "revision", "skip"))
+    revision = revision or store.revision(consistency="session")
+    if revision == after:
+        return {"events": [], "revision": revision, "is_complete": True}
 
-            if event_count or time.monotonic() - sent_at > KEEP_ALIVE_INTERVAL_S:
-                sent_at = time.monotonic()
-                events_json = _events_json(store, newest_events)
-                yield watch.revision, {"events": events_json, "count": event_count, "is_connected": watch.connected}
-
-
-def _read_past_events(store: MetadataStore, prefixes: Sequence[str | bytes], last_revision: int) -> list[Event]:
-    """Read backward in growing ranges of revisions, so that a busy prefix does not transfer its whole history."""
-    events: list[Event] = []
     compacted_revision = compaction_revision(store)
-    revision_count = MAX_PAST_EVENTS
-    while len(events) < MAX_PAST_EVENTS and last_revision > compacted_revision:
+    # Otherwise changes were compacted while the browser was not polling, or its revision is from another cluster.
+    can_continue = compacted_revision <= after < revision
+    last_omitted_revision = after if can_continue else compacted_revision
+    page_end = skipped_count + PAGE_EVENTS
+    newest_events, change_counts = _read_backward(store, prefixes, last_omitted_revision, revision, page_end + 1)
+
+    events = newest_events[skipped_count:page_end]
+    audit_records = read_audit_records(store, {event.revision for event in events})
+    return {
+        "events": [
+            {"kind": event.kind, "revision_changes": change_counts[event.revision]}
+            | record_json(event.record, MAX_PREVIEW_BYTES)
+            | audit_to_json(audit_records.get(event.revision))
+            for event in events
+        ],
+        "revision": revision,
+        "is_complete": len(newest_events) <= page_end and (can_continue or not after),
+    }
+
+
+def _read_backward(
+    store: MetadataStore, prefixes: Sequence[str | bytes], after: int, last_revision: int, limit: int
+) -> tuple[list[Event], Counter[int]]:
+    """Return the newest `limit` events, newest first, and the number of events in each of their revisions.
+
+    The ranges of revisions grow, so that a busy prefix does not transfer its whole history.
+    """
+    events: list[Event] = []
+    change_counts: Counter[int] = Counter()
+    revision_count = PAGE_EVENTS + 1
+    while len(events) < limit and last_revision > after:
+        first_revision = max(after, last_revision - revision_count) + 1
+        range_events: deque[Event] = deque(maxlen=limit - len(events))
+        range_counts: Counter[int] = Counter()
         # If a compaction overtakes the read, the next attempt reads what remains of the range.
         with suppress(Compacted):
-            first_revision = last_revision - revision_count + 1
-            older_events = retained_changes(
+            for event in retained_changes(
                 store,
                 prefixes,
                 prefix=True,
                 from_revision=first_revision,
                 to_revision=last_revision,
                 consistency="stale",
-            )
-            events[:0] = deque(older_events, MAX_PAST_EVENTS - len(events))
+            ):
+                range_events.append(event)
+                range_counts[event.revision] += 1
+            events += reversed(range_events)
+            change_counts += range_counts
             last_revision = first_revision - 1
             revision_count *= 8
-    return events
-
-
-def _events_json(store: MetadataStore, events: Collection[Event]) -> list[dict[str, Any]]:
-    records: dict[int, AuditRecord] = {}
-    # An outage must not close the stream.
-    with suppress(DanubeRaftError):
-        records = read_audit_records(store, {event.revision for event in events})
-    return [
-        {"kind": event.kind} | record_json(event.record, MAX_PREVIEW_BYTES) | audit_to_json(records.get(event.revision))
-        for event in events
-    ]
+    return events, change_counts

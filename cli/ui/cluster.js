@@ -1,7 +1,9 @@
 // The header, the banners and the Cluster view.
 
-import {$, callApi, h, refreshChildren, setChildren, span, svg, table} from "./dom.js";
+import {$, h, refreshChildren, setChildren, span, svg, table} from "./dom.js";
 import {formatBytes, formatCount, formatDuration, plural, renderInlineCode} from "./format.js";
+import {keepCurrent} from "./freshness.js";
+import {callApi} from "./request.js";
 import {currentRoute} from "./route.js";
 
 const SPAN_MS = 600000;
@@ -181,7 +183,7 @@ function showVerdict(level, text, findings) {
   );
 }
 
-export async function refreshUser() {
+async function refreshUser() {
   // The verdict already reports a cluster that does not respond.
   const identity = await callApi("me").catch(() => null);
   if (identity)
@@ -190,15 +192,7 @@ export async function refreshUser() {
       (identity.roles.length ? `, roles: ${identity.roles.join(", ")}` : "");
 }
 
-let cluster = null;
-export async function refreshCluster() {
-  try {
-    cluster = await callApi("cluster");
-  } catch (error) {
-    document.querySelector("main").classList.add("stale");
-    return showVerdict("problem", "out of date", [{level: "problem", check: "web UI", text: error.message}]);
-  }
-  document.querySelector("main").classList.remove("stale");
+function showHeader(cluster) {
   if (cluster.cluster_id || !$("cluster").textContent) {
     const [first, ...others] = cluster.endpoints.split(",");
     refreshChildren(
@@ -227,9 +221,26 @@ export async function refreshCluster() {
         : `${plural(newest.keys, "key")} · ` +
           `${formatBytes(newest.state_bytes)} of ${formatBytes(newest.quota_bytes)} · `) +
       `revision ${formatCount(newest.revision)}`;
-  redrawCluster();
 }
 
+let shownCluster = null;
 export function redrawCluster() {
-  if (cluster && currentRoute().view === "cluster") showCluster(cluster);
+  if (shownCluster && currentRoute().view === "cluster") showCluster(shownCluster);
+}
+
+// The header follows the cluster in every view, and no selection pauses it.
+export function followCluster() {
+  const load = async read => {
+    refreshUser();
+    const cluster = await read("cluster");
+    showHeader(cluster);
+    return () => {
+      shownCluster = cluster;
+      redrawCluster();
+    };
+  };
+  const onOutdated = (text, isConnected) =>
+    showVerdict("problem", isConnected ? "out of date" : "no connection", [{level: "problem", check: "web UI", text}]);
+  // A survey waits for each node that does not respond.
+  keepCurrent($("view-cluster"), load, {loadMs: 10000, onOutdated, showError: () => {}});
 }

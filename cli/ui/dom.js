@@ -1,4 +1,4 @@
-// DOM construction and API requests.
+// DOM construction.
 //
 // Everything from the store reaches the document through `h` as a text node. No script parses markup.
 
@@ -23,31 +23,16 @@ export function setChildren(element, ...children) {
   build(element, {}, children);
 }
 
-// Like `setChildren`, for content that refreshes automatically.
-// Preserves keyboard focus, and skips the update while text is selected.
+// Like `setChildren`, for content that refreshes automatically. Equal content stays, and a link keeps the focus.
 export function refreshChildren(element, ...children) {
-  const selection = getSelection();
-  if (!selection.isCollapsed && element.contains(selection.anchorNode)) return;
+  const updated = build(element.cloneNode(), {}, children);
+  if (updated.isEqualNode(element)) return;
   const focusedHref = element.contains(document.activeElement) && document.activeElement.getAttribute("href");
-  setChildren(element, children);
+  element.replaceChildren(...updated.childNodes);
   if (focusedHref)
     [...element.querySelectorAll("a")]
       .find(link => link.getAttribute("href") === focusedHref)
       ?.focus({preventScroll: true});
-}
-
-export async function callApi(name, query = {}, {change, signal} = {}) {
-  const options = change
-    ? {method: "POST", headers: {"Content-Type": "application/json"}, body: JSON.stringify(change)}
-    : {signal};
-  let response;
-  try {
-    response = await (await fetch(`${name}?${new URLSearchParams(query)}`, options)).json();
-  } catch {
-    throw new Error("`danube-raft ui` is not responding: restart it and open the URL that it prints");
-  }
-  if (response.error != null) throw Object.assign(new Error(response.error), {kind: response.kind});
-  return response;
 }
 
 // Each column is [heading, class, function that renders a row's cell].
@@ -82,7 +67,7 @@ export function table(columns, rows, emptyText) {
 export const button = (text, onclick, attributes = {}) => h("button", {type: "button", onclick, ...attributes}, text);
 
 // A group of buttons of which one is pressed. `onSelect` gets the name of the clicked button.
-export function switcher(label, names, onSelect) {
+export function switcher(label, names, onSelect, pressedName = names[0]) {
   const markPressed = selectedName =>
     buttons.forEach(each => each.setAttribute("aria-pressed", each.textContent === selectedName));
   const buttons = names.map(name =>
@@ -91,6 +76,6 @@ export function switcher(label, names, onSelect) {
       onSelect(name);
     }),
   );
-  markPressed(names[0]);
+  markPressed(pressedName);
   return h("div", {class: "switcher", role: "group", "aria-label": label}, buttons);
 }

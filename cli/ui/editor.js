@@ -6,7 +6,7 @@
 
 import {binaryView, decodeBase64} from "./binary.js";
 import {h, paragraph, setChildren, span, switcher} from "./dom.js";
-import {formatJson, isJson, mergeJson, mergeText, tokenize} from "./layout.js";
+import {formatJson, isJson, mergeText, tokenize} from "./layout.js";
 import {INITIAL_STATE, isYaml, scanYamlLine} from "./yaml.js";
 
 const LINE_PX = 20,
@@ -93,12 +93,12 @@ function caretPosition({value, selectionStart, scrollTop}) {
   };
 }
 
-function moveTo(area, {characters, line, scrollTop}) {
+function moveTo(area, {characters, line, scrollTop}, takesFocus) {
   const text = area.value;
   let caret = 0;
   for (let remaining = characters; remaining > 0 && caret < text.length; caret++) remaining -= /\S/.test(text[caret]);
   area.setSelectionRange(caret, caret);
-  area.focus({preventScroll: true});
+  if (takesFocus) area.focus({preventScroll: true});
   const pixelsAbove = Math.max(0, Math.min(line * LINE_PX - scrollTop, area.clientHeight - 2 * LINE_PX));
   area.scrollTop = area.wrap === "off" ? lineAt(text, caret) * LINE_PX - pixelsAbove : scrollTop;
 }
@@ -109,18 +109,20 @@ function viewNames({text, encoding}, keyName) {
   return isYaml(text, keyName) ? ["YAML", "Text"] : ["Text"];
 }
 
-// `value` is {text, encoding} from the server. `content()` returns the text to save, in the same encoding.
-export function valueEditor(value, {keyName, readonly, oninput}) {
-  const views = viewNames(value, keyName);
+// `value` is {text, encoding} from the server. `content()` returns the text to save, in the same encoding: what the
+// user has last edited, as it was shown.
+export function valueEditor(value, {keyName, readonly, oninput, view: preferredView, onview}) {
+  const views = viewNames(value, keyName),
+    firstView = views.includes(preferredView) ? preferredView : views[0];
   const element = h("div", {class: "pane"});
   // `baseText` is the content when the current view was opened, and `displayed` is the text that the view displayed for
   // it.
   let baseText = value.text,
     displayed = null,
     area = null,
-    merge = null;
+    isFormatted = false;
   const isModified = () => area !== null && area.value !== displayed;
-  const content = () => (isModified() ? merge(baseText, area.value) : baseText);
+  const content = () => (!isModified() ? baseText : isFormatted ? area.value : mergeText(baseText, area.value));
   const show = view => {
     baseText = content();
     area = null;
@@ -131,22 +133,27 @@ export function valueEditor(value, {keyName, readonly, oninput}) {
         bytes ? binaryView(bytes) : paragraph("problem", "The edited text is not valid base64."),
       );
     }
-    const isFormatted = view === "Formatted" && isJson(baseText);
+    isFormatted = view === "Formatted" && isJson(baseText);
     const box = textBox(isFormatted ? formatJson(baseText, MAX_EXPANDED_LINES) : baseText, {
       highlighter: HIGHLIGHTERS[view],
       readonly,
       oninput,
     });
-    [area, displayed, merge] = [box.area, box.area.value, isFormatted ? mergeJson : mergeText];
+    [area, displayed] = [box.area, box.area.value];
     setChildren(element, box.element);
   };
-  show(views[0]);
+  const select = view => {
+    show(view);
+    onview(view);
+  };
+  show(firstView);
   return {
     element,
     content,
-    switcher: views.length > 1 && switcher("Value format", views, show),
+    switcher: views.length > 1 && switcher("Value format", views, select, firstView),
     position: () => area && caretPosition(area),
-    moveTo: position => area && moveTo(area, position),
+    moveTo: (position, takesFocus) => area && moveTo(area, position, takesFocus),
+    isReformatted: () => isFormatted && displayed !== baseText,
     hasEdits: () => baseText !== value.text || isModified(),
   };
 }

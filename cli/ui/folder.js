@@ -3,8 +3,9 @@
 // A write first shows its preview in a modal dialog. Its result is a notice above the list, which stays until the user
 // dismisses it, so that an undo survives browsing. If the response to a write is lost, the page finds out what happened.
 
-import {$, button, callApi, h, paragraph, setChildren, span, table} from "./dom.js";
+import {$, button, h, paragraph, setChildren, span, table} from "./dom.js";
 import {errorMessage, formatBytes, formatCount, plural, preview, renderInlineCode} from "./format.js";
+import {callApi} from "./request.js";
 import {unhex} from "./route.js";
 
 // The list and the open key reload on this event.

@@ -1,10 +1,12 @@
 // The versions of a key, the differences between two of them, and the button that restores one.
 
-import {decodeBase64, hexRow} from "./binary.js";
+import {hexRow, valueBytes} from "./binary.js";
 import {align} from "./diff.js";
-import {button, callApi, h, paragraph, setChildren, span} from "./dom.js";
+import {button, h, paragraph, setChildren, span} from "./dom.js";
 import {errorMessage, formatBytes, formatCount, formatTimestamp, plural, renderAuthor} from "./format.js";
 import {formatJson, isJson} from "./layout.js";
+import {callApi} from "./request.js";
+import {currentRoute, replaceRoute} from "./route.js";
 
 const CONTEXT_LINES = 3,
   CONTEXT_CHARACTERS = 120,
@@ -17,11 +19,7 @@ const EMPTY_VALUE = {text: "", encoding: "text"};
 // difference.
 function toLines(values) {
   if (values.some(value => value.encoding === "base64")) {
-    return values.map(({text, encoding}) => {
-      const bytes =
-        encoding === "base64"
-          ? decodeBase64(text)
-          : Array.from(new TextEncoder().encode(text), byte => String.fromCharCode(byte)).join("");
+    return values.map(valueBytes).map(bytes => {
       return Array.from({length: Math.ceil(bytes.length / 16)}, (_, row) => hexRow(bytes, 16 * row, 16).join("  "));
     });
   }
@@ -119,8 +117,8 @@ function diffView(before, after) {
   };
 }
 
-// `restore(version, revision)` is null for a user who may not write. `revision` is the newest change in the list, or 0
-// for a delete.
+// `restore(version, revision, value)` is null for a user who may not write. `revision` is the newest change in the
+// list, or 0 for a delete.
 export async function historyView(key, restore) {
   const {versions, ends} = await callApi("history", {key_id: key.id});
   const truncationNote = TRUNCATION_NOTES[ends];
@@ -128,7 +126,7 @@ export async function historyView(key, restore) {
   const fetchValue = async version =>
     version?.kind === "put" ? (await callApi("version", {key_id: key.id, at: version.at})).value : EMPTY_VALUE;
   const detail = h("div", {class: "pane"}),
-    newest = versions[0];
+    currentRevision = versions[0].kind === "put" ? versions[0].mod_revision : 0;
   let latestChoice = null;
   const show = async (index, baseIndex = index + 1) => {
     const version = versions[index],
@@ -136,7 +134,7 @@ export async function historyView(key, restore) {
       choice = (latestChoice = {});
     buttons.forEach((each, position) => (each.ariaCurrent = position === index ? "true" : null));
     const diff = await Promise.all([versions[baseIndex], version].map(fetchValue)).then(
-      values => diffView(...values),
+      values => ({...diffView(...values), value: values[1]}),
       error => ({element: errorMessage(error)}),
     );
     if (choice !== latestChoice) return;
@@ -159,9 +157,7 @@ export async function historyView(key, restore) {
           index > 0 &&
           version.kind === "put" &&
           diff.summary &&
-          button("Restore this version", () => restore(version, newest.kind === "put" ? newest.mod_revision : 0), {
-            class: "first end",
-          }),
+          button("Restore this version", () => restore(version, currentRevision, diff.value), {class: "first end"}),
       ),
       paragraph(
         "author",
@@ -186,16 +182,17 @@ export async function historyView(key, restore) {
         version.time_ms > 0 && span("faint", formatTimestamp(version.time_ms)),
         version.kind === "put" && span("data faint", version.value.encoding === "text" ? version.value.text : "binary"),
       ],
-      () => show(position),
+      () => {
+        replaceRoute({tab: "history", revision: version.mod_revision});
+        show(position);
+      },
     ),
   );
   // For a deleted key, the last value matters more than the delete.
-  await show(
-    Math.max(
-      0,
-      versions.findIndex(version => version.kind === "put"),
-    ),
-  );
+  const chosenVersion =
+    versions.find(version => String(version.mod_revision) === currentRoute().query.revision) ??
+    versions.find(version => version.kind === "put");
+  await show(Math.max(0, versions.indexOf(chosenVersion)));
   return h(
     "div",
     {class: "history"},

@@ -1,9 +1,8 @@
-// Converts between a stored value and the text in the editor. Every byte that the user did not edit is saved unchanged.
+// Converts between a stored value and the text in the editor.
 //
-// JSON is handled as tokens and the gaps (whitespace) between them, and is never converted to JavaScript values. Key
-// order, duplicate keys, escapes and the digits of numbers therefore survive. Saving aligns the edited tokens with the
-// stored ones and reuses their gaps. A textarea turns CR and CRLF into LF, so plain text is aligned by lines, and each
-// line gets its stored ending back.
+// JSON is formatted as tokens, and is never converted to JavaScript values. Key order, duplicate keys, escapes and the
+// digits of numbers therefore survive. A textarea turns CR and CRLF into LF, so saving aligns plain text by lines, and
+// each line gets its stored ending back.
 
 import {align} from "./diff.js";
 
@@ -105,55 +104,6 @@ export function formatJson(text, linesMax = Infinity) {
       return gap + token;
     })
     .join("");
-}
-
-// Returns a function that gives the gap for a new token, in the style of the stored text.
-function gapStyle(gaps, layouts) {
-  const knownGaps = new Map();
-  layouts.forEach(
-    ({kind, depth}, tokenIndex) =>
-      kind === "empty" || knownGaps.set(`${kind} ${depth}`, gaps[tokenIndex]).set(kind, gaps[tokenIndex]),
-  );
-  const [, ending, indent] = /(\r?\n)([ \t]*)$/.exec(knownGaps.get("first 1") ?? "") ?? [];
-  return ({kind, depth}) =>
-    knownGaps.get(`${kind} ${depth}`) ??
-    (ending && startsLine(kind) ? ending + indent.repeat(depth) : (knownGaps.get(kind) ?? ""));
-}
-
-// The stored JSON text, with the edits that were made to its formatted form.
-export function mergeJson(stored, edited) {
-  const storedJson = tokenize(stored),
-    editedJson = tokenize(edited),
-    sources = align(storedJson.tokens, editedJson.tokens),
-    isValid = isJson(edited);
-  const oldLayouts = tokenLayouts(storedJson.tokens),
-    styledGap = gapStyle(storedJson.gaps, oldLayouts);
-  let nextSource = 0;
-  const parts = tokenLayouts(editedJson.tokens).map((layout, tokenIndex) => {
-    const source = sources[tokenIndex],
-      isUntouched =
-        source >= 0 &&
-        source === (tokenIndex ? sources[tokenIndex - 1] + 1 : 0) &&
-        (!tokenIndex || sources[tokenIndex - 1] >= 0);
-    // A token that replaces another one inherits its gap.
-    const gapSource = [source, nextSource].find(
-      index => oldLayouts[index]?.kind === layout.kind && oldLayouts[index].depth === layout.depth,
-    );
-    nextSource = source >= 0 ? source + 1 : nextSource + 1;
-    // In invalid JSON, the typed whitespace around an edit may be content.
-    const gap = isUntouched
-      ? storedJson.gaps[source]
-      : !isValid
-        ? editedJson.gaps[tokenIndex]
-        : gapSource === undefined
-          ? styledGap(layout)
-          : storedJson.gaps[gapSource];
-    return gap + editedJson.tokens[tokenIndex];
-  });
-  return (
-    parts.join("") +
-    (isValid || sources.at(-1) === storedJson.tokens.length - 1 ? storedJson.gaps : editedJson.gaps).at(-1)
-  );
 }
 
 // The stored text, with the edits that were made to it in a textarea. A new line ends like the stored line at its

@@ -1,10 +1,12 @@
-// The Leases view. It loads only on request, because reads of leases go through the Raft log.
+// The Leases view.
 
-import {$, callApi, h, paragraph, setChildren, span, table} from "./dom.js";
-import {errorMessage, formatCount, formatDuration, formatTimestamp, plural} from "./format.js";
+import {$, h, paragraph, refreshChildren, setChildren, span, table} from "./dom.js";
+import {errorMessage, formatCount, formatDuration, plural} from "./format.js";
+import {keepCurrent} from "./freshness.js";
 import {keyLink, leaseHref, leaseLink} from "./route.js";
 
-let latestQuery = null;
+// Reads of leases go through the Raft log.
+const INTERVAL_MS = 5000;
 
 function attachedKeys({lease, count, keys, keys_error}) {
   if (!count) return span("faint", "no keys");
@@ -23,7 +25,7 @@ function attachedKeys({lease, count, keys, keys_error}) {
 
 function leaseTable({leases, total, next}, {lease, start}) {
   return [
-    !lease && total > 0 && paragraph("faint", `${plural(total, "lease")} at ${formatTimestamp(Date.now())}`),
+    !lease && total > 0 && paragraph("faint", plural(total, "lease")),
     table(
       [
         ["Lease", "short", row => leaseLink(row.lease)],
@@ -43,19 +45,21 @@ function leaseTable({leases, total, next}, {lease, start}) {
   ];
 }
 
-export async function showLeases({lease = "", start = ""}) {
-  const query = (latestQuery = {lease, start}),
-    hadFocus = $("leases").contains(document.activeElement);
+export function showLeases({lease = "", start = ""}) {
+  const query = {lease, start};
+  if ($("leases").contains(document.activeElement)) $("leases").previousElementSibling.focus();
   $("lease-id").value = lease;
   setChildren($("leases"), paragraph("faint", "Loading…"));
-  const content = await callApi("leases", query).then(
-    page => leaseTable(page, query),
-    error =>
+  const showError = error =>
+    setChildren(
+      $("leases"),
       error.kind === "PermissionDenied"
         ? paragraph("faint", "You have no permission to list leases.")
         : errorMessage(error),
-  );
-  if (query !== latestQuery) return;
-  setChildren($("leases"), content);
-  if (hadFocus) $("leases").previousElementSibling.focus();
+    );
+  const load = async read => {
+    const page = await read("leases", query);
+    return () => refreshChildren($("leases"), leaseTable(page, query));
+  };
+  keepCurrent($("leases"), load, {showError, intervalMs: INTERVAL_MS});
 }

@@ -1,7 +1,7 @@
 """The leases that the user may see, with their keys.
 
-Reads of leases go through the Raft log, and the keys of each lease take one more read. A page is therefore short, the
-list names only the keys of small leases, and the browser does not refresh it automatically.
+Reads of leases go through the Raft log, and the keys of each lease take one more read. A page is therefore short, and
+the list names only the keys of small leases.
 """
 
 from __future__ import annotations

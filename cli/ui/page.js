@@ -1,65 +1,57 @@
-// The entry point: routing between the views, and periodic refresh.
+// The entry point: routing between the views, and their forms.
 //
-//   dom.js, format.js, clipboard.js     elements, requests, display formats, and the copy button
-//   route.js                            links
-//   cluster.js, activity.js, leases.js  all views except Keys
-//   list.js, folder.js, record.js       the key list, the actions on its folder, and the open key
-//   editor.js, binary.js                the value of the open key
+//   dom.js, format.js, clipboard.js     elements, display formats, and the copy button
+//   request.js, freshness.js            requests, and whether a view is current
+//   route.js                            the state of a view, in the URL
+//   cluster.js, activity.js, changes.js, leases.js    all views except Keys
+//   list.js, folder.js                  the key list, and the actions on its folder
+//   record.js, record_notes.js          the open key, and what has happened to it
+//   editor.js, binary.js                its value
 //   history.js                          its versions and their differences
 //   layout.js, diff.js, yaml.js         text algorithms, which do not touch the document
 
-import {refreshLoad, refreshLocks, stopWatching, watchChanges} from "./activity.js";
-import {redrawCluster, refreshCluster, refreshUser} from "./cluster.js";
+import {showLoad, showLocks} from "./activity.js";
+import {showChanges} from "./changes.js";
+import {followCluster, redrawCluster} from "./cluster.js";
 import {$} from "./dom.js";
+import {refresh, updateViews} from "./freshness.js";
 import {showLeases} from "./leases.js";
-import {markOpenKey, reloadList, showList} from "./list.js";
-import {confirmDiscard, hasEdits, openKeyId, reloadUneditedKey, showKey} from "./record.js";
-import {currentRoute, hex, keysHref, leaseHref, parseRoute, unhex, viewHref} from "./route.js";
-
-const REFRESH_MS = 2000;
-const keysLink = document.querySelector("nav a[href='#keys']");
+import {reloadList, showList} from "./list.js";
+import {confirmDiscard, hasEdits, openKeyId, revisitKey, showKey} from "./record.js";
+import {currentRoute, hex, keysHref, keysLink, leaseHref, listOptions, parseRoute, unhex, viewHref} from "./route.js";
 
 // Other views only hide the key browser, so its edits and scroll positions survive a visit to them.
-function routeKeys(folder, key) {
-  if (key !== openKeyId() && !confirmDiscard()) {
+function showKeys(target) {
+  if (target.key !== openKeyId() && !confirmDiscard()) {
     history.replaceState(null, "", keysLink.hash);
     return;
   }
   keysLink.hash = location.hash;
-  $("back").hash = keysHref(folder);
-  showList(folder);
-  if (key !== openKeyId()) showKey(key);
-  markOpenKey();
+  $("back").hash = keysHref(target.folder, "", listOptions(target));
+  showList(target);
+  if (target.key === openKeyId()) revisitKey();
+  else showKey(target.key);
 }
+
+const VIEWS = {
+  cluster: redrawCluster,
+  load: ({query}) => showLoad(query.sort),
+  keys: showKeys,
+  changes: ({folder}) => showChanges(folder),
+  leases: ({query}) => showLeases(query),
+  locks: showLocks,
+};
 
 function route() {
-  const {view, folder, key, query} = currentRoute();
+  const target = currentRoute();
   for (const link of document.querySelectorAll("nav a")) {
     const name = parseRoute(link.hash).view;
-    link.ariaCurrent = name === view ? "page" : null;
-    $(`view-${name}`).hidden = name !== view;
+    link.ariaCurrent = name === target.view ? "page" : null;
+    $(`view-${name}`).hidden = name !== target.view;
   }
-  document.body.classList.toggle("keys", view === "keys");
-  stopWatching();
-  if (view === "keys") routeKeys(folder, key);
-  if (view === "leases") showLeases(query);
-  if (view === "changes") {
-    $("follow-prefix").value = unhex(folder);
-    watchChanges(folder);
-  }
-  redrawCluster();
-  refreshView();
-}
-
-const refreshView = async () => ({load: refreshLoad, locks: refreshLocks})[currentRoute().view]?.();
-
-// A hidden tab puts no load on the nodes.
-async function poll(refresh) {
-  try {
-    if (!document.hidden) await refresh();
-  } finally {
-    setTimeout(poll, REFRESH_MS, refresh);
-  }
+  document.body.classList.toggle("keys", target.view === "keys");
+  VIEWS[target.view](target);
+  updateViews();
 }
 
 function goTo(hash) {
@@ -69,14 +61,24 @@ function goTo(hash) {
 
 $("find").onsubmit = event => {
   event.preventDefault();
-  const {folder, key} = currentRoute(),
+  const current = currentRoute(),
+    oldOptions = listOptions(current),
     enteredPrefix = $("find-prefix").value;
   // A prefix that is not valid UTF-8 cannot be typed, so an unchanged field keeps its bytes.
-  const prefix = enteredPrefix === unhex(folder) ? folder : hex(enteredPrefix);
-  showList(prefix, {reload: true});
-  goTo(keysHref(prefix, key));
+  const prefix = enteredPrefix === unhex(current.folder) ? current.folder : hex(enteredPrefix);
+  const deleted = $("find-deleted").checked,
+    options = {search: $("find-text").value, in: $("find-values").checked && !deleted && "values", deleted};
+  const isUnchanged = keysHref("", "", options) === keysHref("", "", oldOptions);
+  if (isUnchanged && prefix === current.folder) return reloadList();
+  // A search that is left over would make another folder look empty.
+  goTo(keysHref(prefix, current.key, {...(!isUnchanged && options), tab: current.query.tab}));
 };
 $("find-deleted").onchange = () => $("find").requestSubmit();
+$("find-values").onchange = () => {
+  // Deleted keys have no values.
+  $("find-deleted").checked = false;
+  $("find").requestSubmit();
+};
 $("find-text").oninput = () => $("find-text").value || $("find").requestSubmit();
 $("new-key").onclick = () => goTo(keysHref(currentRoute().folder, "new"));
 $("follow").onsubmit = event => {
@@ -88,15 +90,13 @@ $("find-lease").onsubmit = event => {
   const id = $("lease-id").value.trim();
   goTo(id ? leaseHref(id) : "#leases");
 };
-$("sort").onchange = refreshLoad;
+$("sort").onchange = () => goTo(viewHref("load", "", "", {sort: $("sort").value}));
 addEventListener("hashchange", route);
 addEventListener("keyschange", () => {
   reloadList();
-  reloadUneditedKey();
+  refresh($("record"));
 });
 addEventListener("resize", redrawCluster);
 addEventListener("beforeunload", event => hasEdits() && event.preventDefault());
+followCluster();
 route();
-poll(refreshCluster);
-poll(refreshUser);
-setTimeout(poll, REFRESH_MS, refreshView);

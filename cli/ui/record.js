@@ -1,85 +1,124 @@
 // The open key: its value, its history, and the writes to it.
 //
-// Every write is conditional on the revision that is displayed. Every action that would replace an edited value calls
-// `confirmDiscard` first.
+// Every write is conditional on the revision that is displayed. The card follows the key, but never replaces an edited
+// value: every action that would do so calls `confirmDiscard` first.
 
 import {copyButton} from "./clipboard.js";
-import {$, button, callApi, h, paragraph, setChildren, span, switcher} from "./dom.js";
+import {$, button, h, paragraph, refreshChildren, setChildren, span, switcher} from "./dom.js";
 import {valueEditor} from "./editor.js";
-import {errorMessage, formatBytes, formatCount, formatDuration, formatTimestamp, plural} from "./format.js";
+import {errorMessage} from "./format.js";
+import {keepCurrent, refresh, stopUpdates} from "./freshness.js";
 import {historyView} from "./history.js";
-import {markDeleted, showList} from "./list.js";
-import {currentRoute, hex, keysHref, leaseLink, parentFolder, unhex} from "./route.js";
+import {isJson} from "./layout.js";
+import {noteWrite} from "./list.js";
+import {
+  checkWrite,
+  conflictNote,
+  describeEnd,
+  endNote,
+  hasEndedWithLease,
+  recordDetails,
+  revisionOf,
+  SUCCESS_TEXTS,
+} from "./record_notes.js";
+import {callApi} from "./request.js";
+import {currentRoute, hex, keysHref, parentFolder, replaceRoute, unhex} from "./route.js";
 
-// `id` is a key's id, "new" for a key that has no name yet, or "" if no key is open.
+const WRITE_TIMEOUT_MS = 15000;
+
+// `id` is a key's id, "new" for a key that has no name yet, or "" if no key is open. `info` is the state that a write
+// expects. `end` is set if the key has gone while its value stays in the editor.
 let openCard = {id: null};
 
 export const openKeyId = () => openCard.id;
 export const hasEdits = () => Boolean(openCard.editor?.hasEdits());
 export const confirmDiscard = () => !hasEdits() || confirm(`Discard your unsaved edits to ${openCard.name}?`);
 
-function recordDetails({record, lease}) {
-  if (!record) return paragraph("faint", "This key does not exist.");
-  return [
-    paragraph(
-      "faint",
-      `${formatBytes(record.value.bytes)} · version ${formatCount(record.version)} · ` +
-        `revision ${record.mod_revision} · created ${formatTimestamp(record.created_at_ms)}`,
-    ),
-    record.lease &&
-      paragraph(
-        "",
-        "Expires with lease ",
-        leaseLink(record.lease),
-        lease &&
-          ` in ${formatDuration(lease.left_ms)} (TTL ${formatDuration(lease.ttl_ms)}) unless the lease is renewed. ` +
-            `The lease has ${plural(lease.keys, "key")}.`,
-      ),
-  ];
-}
+// ---------------------------------------------------------------- writes
 
 // Sends a write, and reopens the key if it succeeds. The card is inert until then, because the reopening would drop
-// later keystrokes.
-async function write(operation, change, outcome) {
+// later keystrokes. `value` is what the key has afterwards, or null for a delete.
+async function write(operation, change, value) {
   const card = openCard,
-    focused = document.activeElement,
-    position = operation === "put" && card.editor.position();
-  setChildren(outcome);
+    focused = document.activeElement;
+  const attempt = {operation, value, id: change.key_id, revision: Number(change.revision)};
+  attempt.position = operation === "put" && card.editor.position();
+  Object.assign(card, {isWriting: true, unanswered: null});
+  setChildren(card.outcome);
   $("record").inert = true;
   try {
-    if ((await callApi(operation, {}, {change})).is_no_json) {
-      return setChildren(
-        outcome,
-        paragraph(
-          "warning",
-          "This is not valid JSON, so clients that expect JSON cannot read it. A string needs double quotes. ",
-          button("Save it anyway", () => card.save("yes")),
-        ),
-      );
-    }
-    const isListed = markDeleted(change.key_id, operation === "delete");
-    if (openCard !== card) return;
-    const successText = {put: "Saved.", delete: "Deleted.", restore: "Restored."}[operation];
-    await showKey(change.key_id, {successText});
-    $("record").inert = false;
-    if (position && openCard.id === change.key_id) openCard.editor?.moveTo(position);
-    if (currentRoute().view !== "keys") return;
-    if (card.id === "new") location.replace(keysHref(parentFolder(change.key_id), change.key_id));
-    if (!isListed && !card.exists) showList(currentRoute().folder, {reload: true});
+    const result = await callApi(operation, {}, {change, timeoutMs: WRITE_TIMEOUT_MS});
+    if (!result.is_no_json) return await finishWrite(card, attempt, SUCCESS_TEXTS[operation]);
+    setChildren(
+      card.outcome,
+      paragraph(
+        "warning",
+        "This is not valid JSON, so clients that expect JSON cannot read it. A string needs double quotes. ",
+        button("Save it anyway", () => card.save("yes")),
+      ),
+    );
   } catch (error) {
-    setChildren(outcome, errorMessage(error));
+    card.unanswered = error.isUncertain && attempt;
+    setChildren(
+      card.outcome,
+      error.isUncertain ? paragraph("warning", "The response was lost. Checking the key…") : errorMessage(error),
+    );
+    if (openCard === card && card.id === "new" && error.isUncertain) follow(card, attempt.id);
+    else refresh($("record"));
   } finally {
-    $("record").inert = false;
+    card.isWriting = $("record").inert = false;
     if (document.activeElement === document.body)
       (focused.isConnected ? focused : $("record").querySelector("h2"))?.focus();
   }
 }
 
-function newKeyForm() {
+async function finishWrite(card, {operation, id, position}, successText) {
+  noteWrite(id, operation === "delete");
+  if (openCard !== card) return;
+  const isRouted = currentRoute().view === "keys";
+  if (isRouted) replaceRoute({tab: null, revision: null});
+  await showKey(id, {successText, format: card.format});
+  $("record").inert = false;
+  if (openCard.id !== id) return;
+  if (position) openCard.editor?.moveTo(position, true);
+  if (isRouted && card.id === "new") location.replace(keysHref(parentFolder(id), id));
+}
+
+function save(card, force) {
+  const {info, editor, form, value, end} = card,
+    text = editor.content(),
+    ttl = info.record ? "" : form.ttl.value.trim();
+  const warn = message => setChildren(card.outcome, paragraph("warning", message));
+  if (info.record && text === value.text) return warn("Nothing was saved, because the value is unchanged.");
+  if (end?.hadLease && !ttl) {
+    form.ttl.focus();
+    return warn(`${describeEnd(end.cause)} Enter a new TTL, or none to make it permanent.`);
+  }
+  if (end && !end.hadLease && !force && !confirm(`${describeEnd(end.cause)} Create it again?`)) return;
+  const change = {
+    ...writeTarget(card),
+    value: text,
+    encoding: value.encoding,
+    ttl: ttl.toLowerCase() === "none" ? "" : ttl,
+    force: end && !isJson(value.text) ? "yes" : force,
+  };
+  return write("put", change, {text, encoding: value.encoding});
+}
+
+const writeTarget = ({info, form}) => ({
+  key_id: info.key?.id ?? hex(form.name.value),
+  revision: String(revisionOf(info)),
+});
+
+// ---------------------------------------------------------------- the card
+
+// The fields that a key needs to be created.
+function creationForm({key, record, may_write}) {
   const input = attributes => h("input", {autocapitalize: "off", spellcheck: "false", ...attributes});
-  const name = input({value: unhex(currentRoute().folder) || "/"}),
+  const name = !key && input({value: unhex(currentRoute().folder) || "/"}),
     ttl = input({placeholder: "none, 30s, 5m"});
-  return {name, ttl, element: h("div", {class: "new-key"}, h("label", {}, "Key", name), h("label", {}, "TTL", ttl))};
+  const fields = [name && h("label", {}, "Key", name), h("label", {}, "TTL", ttl)];
+  return {name, ttl, element: h("div", {class: "new-key", hidden: Boolean(record) || !may_write}, fields)};
 }
 
 function cancelNewKey() {
@@ -92,45 +131,38 @@ function cancelNewKey() {
 // A key that is not valid UTF-8 is copied as it is displayed, with escapes.
 const keyAsText = key => (hex(unhex(key.id)) === key.id ? unhex(key.id) : key.text);
 
-// `form` has the fields of a new key, and is null for an existing key.
-function valuePane(card, {key, record, may_write}, form, outcome) {
-  const value = record?.value ?? {text: "", encoding: "text"},
+function valuePane(card) {
+  const {key, record, may_write} = card.info,
     unsavedLabel = span("warning");
+  const value = (card.value = record?.value ?? {text: "", encoding: "text"});
   const editor = (card.editor = valueEditor(value, {
     keyName: key?.text ?? "",
     readonly: !may_write,
+    view: card.format,
+    onview: view => (card.format = view),
     oninput: () => {
-      unsavedLabel.textContent = editor.hasEdits() ? "Unsaved edits" : "";
-      setChildren(outcome);
+      unsavedLabel.textContent = !editor.hasEdits()
+        ? ""
+        : editor.isReformatted()
+          ? "Unsaved edits. Saving stores this layout; to keep the stored one, edit in Raw."
+          : "Unsaved edits";
+      setChildren(card.outcome);
     },
   }));
-  const target = () => ({key_id: key?.id ?? hex(form.name.value), revision: String(record?.mod_revision ?? 0)});
-  card.save = (force = "") => {
-    const text = editor.content(),
-      ttl = form?.ttl.value ?? "";
-    if (!record || text !== value.text)
-      return write("put", {...target(), value: text, encoding: value.encoding, ttl, force}, outcome);
-    setChildren(
-      outcome,
-      paragraph(
-        "warning",
-        "Nothing was saved, because the value is unchanged.",
-        editor.hasEdits() && " To change whitespace in JSON, use the Raw view.",
-      ),
-    );
-  };
+  card.save = (force = "") => save(card, force);
   const remove = () =>
     confirm(`Delete ${key.text}${hasEdits() ? " and discard your unsaved edits" : ""}?`) &&
-    write("delete", target(), outcome);
+    write("delete", writeTarget(card), null);
   const onkeydown = event => {
     if (!may_write || event.key !== "s" || !(event.ctrlKey || event.metaKey)) return;
     event.preventDefault();
     card.save();
   };
-  if (form) form.element.onkeydown = onkeydown;
-  const element = h(
+  card.deleteButton = may_write && record && button("Delete", remove);
+  return h(
     "div",
     {class: "pane", onkeydown},
+    card.form.element,
     editor.element,
     h(
       "div",
@@ -138,8 +170,8 @@ function valuePane(card, {key, record, may_write}, form, outcome) {
       may_write
         ? button("Save", () => card.save(), {class: "first"})
         : span("faint", "You have no write permission for this key."),
-      may_write && record && button("Delete", remove),
-      form && button("Cancel", cancelNewKey),
+      card.deleteButton,
+      !key && button("Cancel", cancelNewKey),
       unsavedLabel,
       record &&
         h(
@@ -150,78 +182,145 @@ function valuePane(card, {key, record, may_write}, form, outcome) {
         ),
     ),
   );
-  return {element, formats: h("div", {}, editor.switcher)};
 }
 
-function showCard(card, keyInfo, successText) {
-  const {key, record} = keyInfo,
-    outcome = h("div", {role: "alert"}, successText && paragraph("ok", successText));
-  const form = key ? null : newKeyForm();
-  Object.assign(card, {name: key?.text ?? "the new key", exists: Boolean(record)});
-  const value = valuePane(card, keyInfo, form, outcome),
-    historyPane = h("div", {class: "pane", hidden: true});
-  const restore = (version, revision) =>
+// The previous history stays until the new one has loaded. `needsHistory` makes the next update of the card retry.
+async function loadHistory(card) {
+  const {key, may_write} = card.info;
+  const restore = (version, revision, value) =>
     confirmDiscard() &&
     confirm(`Restore ${key.text} to its value at revision ${version.mod_revision}?`) &&
-    write("restore", {key_id: key.id, at: String(version.at), revision: String(revision)}, outcome);
-  const selectTab = tab => {
-    if (record) setChildren(outcome);
-    historyPane.hidden = tab !== "History";
-    value.element.hidden = value.formats.hidden = !historyPane.hidden;
-    if (historyPane.hidden) return;
-    const container = h("div", {class: "pane"}, paragraph("faint", "Loading…"));
-    setChildren(historyPane, container);
-    historyView(key, keyInfo.may_write ? restore : null)
-      .catch(errorMessage)
-      .then(view => setChildren(container, view));
+    write("restore", {key_id: key.id, at: String(version.at), revision: String(revision)}, value);
+  card.needsHistory = true;
+  if (card.isLoadingHistory) return;
+  Object.assign(card, {isLoadingHistory: true, needsHistory: false});
+  const view = await historyView(key, may_write ? restore : null).catch(error => {
+    card.needsHistory = true;
+    return errorMessage(error);
+  });
+  setChildren(card.historyPane, view);
+  card.isLoadingHistory = false;
+}
+
+// A key that does not exist opens with its history.
+const routedTab = ({key, record}) =>
+  ({history: "History", value: "Value"})[key && currentRoute().query.tab] ?? (key && !record ? "History" : "Value");
+
+function showCard(card, info) {
+  const {key} = info;
+  Object.assign(card, {info, end: null, name: key?.text ?? "the new key", form: creationForm(info)});
+  card.details = h("div", {class: "details"}, key && recordDetails(info));
+  const valueElement = valuePane(card),
+    formats = h("div", {}, card.editor.switcher);
+  const showTab = tab => {
+    card.tab = tab;
+    card.historyPane.hidden = tab !== "History";
+    valueElement.hidden = formats.hidden = tab === "History";
+    if (tab === "History") loadHistory(card);
   };
-  const heading = h("h2", {tabindex: "-1", class: "data"}, key?.text ?? "New key"),
-    tabs = key && switcher("Key view", ["Value", "History"], selectTab);
+  const selectTab = tab => {
+    if (card.info.record) setChildren(card.outcome);
+    replaceRoute({tab: tab.toLowerCase(), revision: null});
+    showTab(tab);
+  };
+  const tab = routedTab(info),
+    heading = h("h2", {tabindex: "-1", class: "data"}, key?.text ?? "New key");
+  card.tabs = key && switcher("Key view", ["Value", "History"], selectTab, tab);
   setChildren(
     $("record"),
     heading,
-    form?.element,
-    key && recordDetails(keyInfo),
+    card.details,
     h(
       "div",
       {class: "bar"},
-      tabs,
-      value.formats,
+      card.tabs,
+      formats,
       key && button("Reload", () => confirmDiscard() && showKey(key.id), {class: "end"}),
     ),
-    outcome,
-    value.element,
-    historyPane,
+    card.outcome,
+    valueElement,
+    card.historyPane,
   );
-  if (key && !record) tabs.lastChild.click();
-  if (card.takesFocus) (form?.name ?? heading).focus();
+  showTab(tab);
+  if (!card.takesFocus) return;
+  card.takesFocus = false;
+  const {name} = card.form;
+  (name || heading).focus();
+  if (name) name.setSelectionRange(name.value.length, name.value.length);
 }
 
-// Unsaved edits stay. Saving them fails if the key has changed.
-export function reloadUneditedKey() {
-  if (openCard.id !== "new" && !hasEdits()) showKey(openCard.id, {takesFocus: false});
+// ---------------------------------------------------------------- following the key
+
+function replaceCard(card, info) {
+  const position = card.editor.position(),
+    focused = $("record").contains(document.activeElement) && document.activeElement;
+  if (!card.unanswered) setChildren(card.outcome);
+  showCard(card, info);
+  if (position) card.editor.moveTo(position, focused && focused.matches("textarea"));
+  if (focused && document.activeElement === document.body) $("record").querySelector("h2").focus();
 }
 
-export async function showKey(id, {successText = "", takesFocus = true} = {}) {
-  const card = (openCard = {id, takesFocus});
+// Keeps the value in the editor, so that the user can create the key again.
+function showEnd(card, info, cause) {
+  card.end = {cause, hadLease: Boolean(card.info.record.lease)};
+  card.info = info;
+  card.form.element.hidden = !info.may_write;
+  if (card.deleteButton) card.deleteButton.remove();
+  card.needsHistory = true;
+}
+
+function updateCard(card, info, endCause) {
+  if (card.isWriting) return;
+  if (!card.info) return showCard(card, info);
+  if (card.unanswered && !info.staleness) {
+    const note = checkWrite(card.unanswered, info),
+      successText = `${SUCCESS_TEXTS[card.unanswered.operation]} The response was lost, but the key shows it.`;
+    if (!note) return finishWrite(card, card.unanswered, successText);
+    refreshChildren(card.outcome, note);
+  }
+  if (card.id === "new") return;
+
+  const isEdited = card.editor.hasEdits();
+  if (revisionOf(info) !== revisionOf(card.info)) {
+    if (!info.record && (isEdited || hasEndedWithLease(endCause))) showEnd(card, info, endCause);
+    else if (!isEdited) return replaceCard(card, info);
+    else return refreshChildren(card.details, conflictNote(info));
+  }
+  refreshChildren(card.details, card.end ? endNote(card.end) : recordDetails(info));
+  if (card.needsHistory && card.tab === "History") loadHistory(card);
+}
+
+function follow(card, id) {
+  const load = async read => {
+    const info = await read("key", {key_id: id}),
+      hasEnded = card.info?.record && !info.record;
+    const history = hasEnded && (await callApi("history", {key_id: id}).catch(() => null));
+    return () => updateCard(card, info, history?.versions?.[0]?.cause);
+  };
+  const showError = error =>
+    card.info || setChildren($("record"), h("h2", {class: "data"}, unhex(id)), card.outcome, errorMessage(error));
+  return keepCurrent($("record"), load, {showError}).firstLoad;
+}
+
+// The user has returned to the open key, by a link or with the Back button.
+export function revisitKey() {
+  const card = openCard;
+  if (card.tabs && card.tab !== routedTab(card.info))
+    [...card.tabs.children].find(tab => tab.textContent !== card.tab).click();
+  refresh($("record"));
+}
+
+export async function showKey(id, {successText = "", format = null} = {}) {
+  const card = (openCard = {
+    id,
+    format,
+    takesFocus: true,
+    outcome: h("div", {role: "alert"}, successText && paragraph("ok", successText)),
+    historyPane: h("div", {class: "pane"}, paragraph("faint", "Loading…")),
+  });
+  stopUpdates($("record"));
   $("view-keys").classList.toggle("open", id !== "");
   setChildren($("record"), paragraph("faint", id ? "Loading…" : "Select a key."));
-  if (!id) return;
-  try {
-    const keyInfo = id === "new" ? {may_write: true} : await callApi("key", {key_id: id});
-    if (openCard === card) showCard(card, keyInfo, successText);
-  } catch (error) {
-    if (openCard === card)
-      setChildren(
-        $("record"),
-        h("h2", {class: "data"}, unhex(id)),
-        successText && paragraph("ok", successText),
-        errorMessage(error),
-        h(
-          "div",
-          {class: "bar"},
-          button("Reload", () => showKey(id)),
-        ),
-      );
-  }
+  if (id === "new") showCard(card, {may_write: true});
+  else if (id) await follow(card, id);
 }

@@ -1,9 +1,16 @@
-// The URL fragment, which names the view, the open folder and the open key.
+// The URL fragment, which holds the whole state of a view, so that a link, a reload and the Back button restore it.
 //
 //   #keys?key=/config/limits             a key, with its parent folder in the list
 //   #keys?prefix=/config/                a folder
 //   #keys?prefix=/&key=/config/limits    a key, with another folder in the list
 //   #keys?prefix=/config/&new            the form for a new key
+//
+// The other fields are options, and hold text:
+//
+//   search, in, deleted    which keys are listed
+//   row                    the first visible row of the list
+//   tab, revision          the tab of the open key, and the version in its history
+//   sort; lease, start     the order of Load; the page of Leases
 //
 // The scripts identify a key by its id, the hexadecimal digits of its bytes. A link has the same bytes percent-encoded,
 // so it works for any key.
@@ -33,26 +40,39 @@ export function ancestorFolders(id) {
 export const parentFolder = id => ancestorFolders(id).at(-1);
 
 // `key` is a key's id, "new" for a key that has no name yet, or "" if no key is open.
-export function viewHref(view, folder = "", key = "") {
+export function viewHref(view, folder = "", key = "", options = {}) {
   const impliedFolder = key === "new" ? "" : parentFolder(key);
   const query = [
     folder !== impliedFolder && `prefix=${idToUrlText(folder)}`,
     key === "new" ? key : key && `key=${idToUrlText(key)}`,
+    ...Object.entries(options).map(([name, value]) => value && `${name}=${idToUrlText(hex(String(value)))}`),
   ].filter(Boolean);
   return `#${view}${query.length ? "?" : ""}${query.join("&")}`;
 }
-export const keysHref = (folder, key) => viewHref("keys", folder, key);
+export const keysHref = (folder, key, options) => viewHref("keys", folder, key, options);
 export const keyLink = (key, text = key.text) =>
   h("a", {class: "data", href: keysHref(parentFolder(key.id), key.id)}, text);
-export const leaseHref = id => `#leases?lease=${encodeURIComponent(id)}`;
+export const leaseHref = id => viewHref("leases", "", "", {lease: id});
 export const leaseLink = id => h("a", {class: "data", href: leaseHref(id)}, id);
 
 export function parseRoute(hash) {
   const [, name, rest] = /^#?([^?]*)\??(.*)$/s.exec(hash),
     view = $(`view-${name}`) ? name : "cluster";
-  const query = Object.fromEntries(rest.split("&").map(field => /^([^=]*)=?(.*)$/s.exec(field).slice(1))),
-    key = urlTextToId(query.key ?? "");
-  const folder = "prefix" in query ? urlTextToId(query.prefix) : parentFolder(key);
-  return {view, folder, key: "new" in query ? "new" : key, query};
+  const fields = rest.split("&").map(field => /^([^=]*)=?(.*)$/s.exec(field).slice(1)),
+    {prefix, key = "", new: isNew, ...options} = Object.fromEntries(fields.map(([n, text]) => [n, urlTextToId(text)]));
+  const query = Object.fromEntries(Object.entries(options).map(([option, id]) => [option, unhex(id)]));
+  return {view, folder: prefix ?? parentFolder(key), key: isNew === undefined ? key : "new", query};
 }
 export const currentRoute = () => parseRoute(location.hash);
+export const listOptions = ({query}) => ({search: query.search, in: query.in, deleted: query.deleted});
+
+// The link to Keys leads back to where the user has left that view.
+export const keysLink = document.querySelector("nav a[href='#keys']");
+
+// Changes options of the current view, without a new entry in the browser's history.
+export function replaceRoute(options) {
+  const {view, folder, key, query} = currentRoute(),
+    hash = viewHref(view, folder, key, {...query, ...options});
+  if (hash !== location.hash) history.replaceState(null, "", hash);
+  if (view === "keys") keysLink.hash = hash;
+}

@@ -21,7 +21,7 @@ from socketserver import TCPServer, ThreadingMixIn
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
-from danube_raft.errors import DanubeRaftError, InvalidArgument, PortInUse, code_name
+from danube_raft.errors import DanubeRaftError, InvalidArgument, PortInUse, Uncertain, code_name
 from danube_raft.wire.limits import MAX_REQUEST_BYTES
 
 from ..consistency import suggest_stale_get
@@ -112,8 +112,8 @@ class _RequestHandler(BaseHTTPRequestHandler):
         match self._route():
             case (name, _) if name in self.server.files:
                 self._send(HTTPStatus.OK, *self.server.files[name])
-            case ("changes", query):
-                self._stream_changes(query)
+            case ("ping", _):
+                self._send_json(HTTPStatus.OK, {})
             case (name, query):
                 self._dispatch(self.server.api.read_handlers.get(name), query)
 
@@ -146,31 +146,23 @@ class _RequestHandler(BaseHTTPRequestHandler):
         try:
             response = handler(_parse_body(payload) if isinstance(payload, bytes) else payload)
         except DanubeRaftError as error:
-            message = suggest_stale_get(error.message)
-            self._send_json(HTTPStatus.CONFLICT, {"error": message, "kind": code_name(type(error))})
+            failure = {
+                "error": suggest_stale_get(error.message),
+                "kind": code_name(type(error)),
+                "is_uncertain": isinstance(error, Uncertain),
+            }
+            self._send_json(HTTPStatus.CONFLICT, failure)
         else:
             self._send_json(HTTPStatus.OK, response)
-
-    def _stream_changes(self, query: dict[str, str]) -> None:
-        """Stream changes as server-sent events. A reconnecting browser resumes from its Last-Event-ID."""
-        self._send_headers(HTTPStatus.OK, "text/event-stream")
-        try:
-            for revision, batch in self.server.api.changes(query, self.headers.get("Last-Event-ID", "")):
-                self.wfile.write(f"id: {revision}\ndata: {json.dumps(batch)}\n\n".encode())
-        except DanubeRaftError as error:
-            self.wfile.write(f"data: {json.dumps({'error': suggest_stale_get(error.message)})}\n\n".encode())
 
     def _send_json(self, status: HTTPStatus, value: Any) -> None:
         self._send(status, "application/json", json.dumps(value, separators=(",", ":")).encode())
 
     def _send(self, status: HTTPStatus, media_type: str, body: bytes, **headers: str) -> None:
-        self._send_headers(status, media_type, **headers, **{"Content-Length": str(len(body))})
-        self.wfile.write(body)
-
-    def _send_headers(self, status: HTTPStatus, media_type: str, **headers: str) -> None:
         self.send_response(status)
         headers |= {
             "Content-Type": f"{media_type}; charset=utf-8",
+            "Content-Length": str(len(body)),
             "Content-Security-Policy": CONTENT_SECURITY_POLICY,
             "Cache-Control": "no-store",
             "Referrer-Policy": "no-referrer",
@@ -179,6 +171,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
         for name, value in headers.items():
             self.send_header(name, value)
         self.end_headers()
+        self.wfile.write(body)
 
     def log_message(self, format: str, *args: Any) -> None:
         """Do not log requests, because their paths contain the token."""

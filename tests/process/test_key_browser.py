@@ -6,13 +6,14 @@ Set UI_SCREENSHOTS to a directory to keep a screenshot of each view.
 import json
 import os
 import random
+import re
 import threading
 from pathlib import Path
 from urllib.parse import quote, urlencode
 
 import pytest
 
-from danube_raft import MetadataStore
+from danube_raft import Key, Keys, MetadataStore, when
 from danube_raft_cli.ui import search
 from danube_raft_cli.ui.api import UiApi
 from danube_raft_cli.ui.dump_file import MAX_FILE_BYTES
@@ -180,9 +181,9 @@ def test_large_json_is_formatted_edited_compared_and_restored(page, store):
 
     retype(page, '"port": 8002', '"port": 443,\n"path": "/v2"')
     retype(page, "service-4000", "gateway")
+    shown_text = editor(page).input_value()
     save(page)
-    edited = LARGE_JSON.replace(b'"port":8002', b'"port":443,"path":"/v2"').replace(b"service-4000", b"gateway")
-    assert store.get("/config/services").raw == edited
+    assert store.get("/config/services").raw.decode() == shown_text
     expect(page.locator(".painted")).to_contain_text('"gateway"')
 
     click(page, "History")
@@ -196,20 +197,21 @@ def test_large_json_is_formatted_edited_compared_and_restored(page, store):
     assert store.get("/config/services").raw == LARGE_JSON
 
 
-def test_saving_changes_only_the_edited_bytes(page, store):
+def test_saving_stores_what_is_shown_or_typed(page, store):
     irregular_json = '\ufeff { "z" :1.10,\r\n\t"a":  "\\u00e4\\/",  "a" : 1e400 , "n":[ ] }\r\n'
-    pretty = '{\r\n\t"a": 1,\r\n\t"b": 2\r\n}'
-    for number, (stored, old, new, expected) in enumerate([
-        (irregular_json, "1.10", "2.50", irregular_json.replace("1.10", "2.50")),
-        (irregular_json, "1e400", "{}", irregular_json.replace("1e400", "{}")),
-        (pretty, "2", '2, "c": [3]', pretty.replace("2", '2,\r\n\t"c": [\r\n\t\t3\r\n\t]')),
-        (pretty, '1,\n  "b": 2', "1", '{\r\n\t"a": 1\r\n}'),
-        ("a=1\r\nb=2\nc=3\rd=4\r\n", "2", "5", "a=1\r\nb=5\nc=3\rd=4\r\n"),
-        ("\r\na=1\r\nb=2", "1", "1\nc=3", "\r\na=1\r\nc=3\r\nb=2"),
+    for number, (view, stored, old, new, expected) in enumerate([
+        ("Formatted", '{"a":1.10,"a":1e400}', "1.10", "[ 2,3 ]", '{\n  "a": [ 2,3 ],\n  "a": 1e400\n}'),
+        ("Formatted", "[1]", "\n  1\n", " 1 ", "[ 1 ]"),
+        ("Raw", irregular_json, "1.10", "2.50", irregular_json.replace("1.10", "2.50")),
+        (None, "a=1\r\nb=2\nc=3\rd=4\r\n", "2", "5", "a=1\r\nb=5\nc=3\rd=4\r\n"),
+        (None, "\r\na=1\r\nb=2", "1", "1\nc=3", "\r\na=1\r\nc=3\r\nb=2"),
     ]):  # fmt: skip
         store.put(f"/exact/{number}", stored.encode())
         visit(page, "/exact/", str(number))
+        if view:
+            click(page, view)
         retype(page, old, new)
+        assert ("Saving stores this layout" in page.locator("#record").inner_text()) == (view == "Formatted")
         save(page)
         assert store.get(f"/exact/{number}").raw.decode() == expected
 
@@ -225,25 +227,6 @@ def test_json_uses_compact_layout_only_if_it_exceeds_max_line_count(script_page)
     assert json.loads(dense) == value
     assert '\n  "point": {"x": [1, 2]},\n  "numbers": [\n    0, 1, 2,' in dense
     assert max(map(len, dense.split("\n"))) <= 101
-
-
-def test_random_edits_of_irregular_json_keep_all_whitespace(script_page):
-    rng, cases = random.Random(1), []
-    for _ in range(300):
-        old = [rng.choice(["1", "1.0", '"a, b"', "[ ]", '{"a" :1}']) for _ in range(rng.randint(1, 12))]
-        gaps = [rng.choices(["", " ", "\r\n", "\t "], k=2) for _ in old]
-        new = [
-            str(100 + index) if rng.random() < 0.2 and item[0] not in "[{" else item for index, item in enumerate(old)
-        ]
-        stored, expected = (
-            "[" + ",".join(item.join(gap) for item, gap in zip(items, gaps, strict=True)) + "]" for items in (old, new)
-        )
-        cases.append((stored, expected))
-    merge = """async cases => {
-      const {formatJson, mergeJson} = await import("./layout.js");
-      return cases.map(([stored, wanted]) => mergeJson(stored, formatJson(wanted)));
-    }"""
-    assert script_page.evaluate(merge, cases) == [expected for _, expected in cases]
 
 
 def test_binary_value_shows_hex_view_and_strings(page, store):
@@ -293,25 +276,28 @@ def test_key_list_keeps_scroll_position_and_search_can_be_stopped(page, store, m
     save(page)
     expect(entries.locator("[aria-current]")).to_have_text("key-120")
     expect(entries).to_have_js_property("scrollTop", top)
+    first_row = entries.locator("li").nth(int(re.search(r"row=(\d+)", page.url)[1]))
     for link_name, selector in (("Locks", "#held p"), ("All keys", "#entries a:text-is('/many/')")):
         page.get_by_role("link", name=link_name).click()
         expect(page.locator(selector)).to_be_visible()
         page.go_back()
-        expect(entries).to_have_js_property("scrollTop", top)
+        expect(first_row).to_be_in_viewport()
+    page.reload()
+    expect(first_row).to_be_in_viewport()
+    assert abs(entries.evaluate("list => list.scrollTop") - top) <= first_row.bounding_box()["height"]
 
     monkeypatch.setattr(search, "SCAN_KEYS", 50)
     held_routes = []
     # Playwright cannot wrap a builtin.
     page.route("**/search?*start_id=2f*", lambda route: held_routes.append(route))  # noqa: PLW0108
-    page.get_by_label("Search key names").fill("07")
+    page.get_by_label("Search").fill("07")
     page.keyboard.press("Enter")
-    expect(page.locator("#listed")).to_contain_text("1 found in the first 50 keys")
+    expect(page.locator("#listed")).to_contain_text("1 found in the first 50 of 150 keys")
     click(page, "Stop")
     expect(page.get_by_role("button", name="More")).to_be_visible()
     page.unroute_all(behavior="ignoreErrors")
     click(page, "More")
-    expect(page.locator("#listed")).to_have_text("12 found in 150 keys")
-    visit(page, "/many/")
+    expect(page.locator("#listed")).to_contain_text("12 found in 150 keys")
     check_layouts(page, "search")
 
 
@@ -347,7 +333,7 @@ def test_unsaved_edits_need_confirmation_to_discard(page, store):
 def test_key_can_be_created_and_deleted(page, store):
     visit(page, "/fresh/")
     click(page, "New key")
-    page.get_by_role("textbox", name="Key", exact=True).fill("/fresh/greeting")
+    page.keyboard.type("greeting")
     editor(page).fill("hello world")
     page.keyboard.press("Control+s")
     click(page, "Save it anyway")
@@ -355,7 +341,7 @@ def test_key_can_be_created_and_deleted(page, store):
     assert store.get("/fresh/greeting").raw == b"hello world"
     page.once("dialog", lambda dialog: dialog.accept())
     click(page, "Delete")
-    expect(page.locator("#entries li")).to_have_text(["greetingdeleted"])
+    expect(page.locator("#entries li")).to_have_count(0)
     assert store.get("/fresh/greeting") is None
 
 
@@ -553,6 +539,134 @@ def test_yaml_tokens_add_up_to_random_and_repetitive_text(script_page):
     detect = "async cases => { const {isYaml} = await import('./yaml.js'); return cases.map(c => isYaml(...c)); }"
     cases = [["a: 1", "/a.yml"], ["---\na", ""], ["a:\n  - 1", ""], ["Error: no\nsuch file", ""], ["a=1\nb=2", ""]]
     assert script_page.evaluate(detect, cases) == [True, True, True, False, False]
+
+
+def test_typed_prefix_is_no_folder_to_delete(page, store):
+    store.put_many({"/topics/a": b"1", "/topics_archive/b": b"1"})
+    visit(page, "/topics")
+    expect(page.locator("#folder-actions button")).to_have_text(["Export", "Import"])
+    page.get_by_role("link", name="topics/").click()
+    click(page, "Delete folder")
+    click(page, "Delete 1 key")
+    expect(page.get_by_role("log")).to_contain_text("Deleted 1 key")
+    assert store.keys("/topics") == ["/topics_archive/b"]
+
+
+def test_search_in_values_and_history_survive_reload_but_not_the_next_folder(page, store):
+    old_revision = store.put("/hosts/a", b'"db-7, old"').revision
+    store.put_many({"/hosts/a": b'{"host": "DB-7.example"}', "/hosts/db-7": b"1", "/others/c": b"1"})
+    visit(page, "/hosts/")
+    page.get_by_label("Search").fill("db-7")
+    page.get_by_label("In values").check()
+    page.locator("#entries .excerpt").click()
+    click(page, "History")
+    page.locator(".versions button").last.click()
+
+    def go_away_and_back():
+        page.get_by_role("link", name="All keys").click()
+        expect(page.locator("#entries")).to_contain_text("/others/")
+        expect(page.get_by_label("Search")).to_have_value("")
+        page.go_back()
+
+    for leave in (page.reload, go_away_and_back):
+        leave()
+        expect(page.locator("#entries a")).to_have_text(['a{"host": "DB-7.example"}'])
+        expect(page.get_by_label("In values")).to_be_checked()
+        expect(page.locator(".versions [aria-current]")).to_contain_text(f"Revision {old_revision}")
+
+    page.get_by_label("Prefix", exact=True).fill("/others/")
+    page.keyboard.press("Enter")
+    expect(page.locator("#entries a")).to_have_text(["c"])
+
+
+def test_changes_list_a_large_revision_and_link_to_the_current_value(page, store):
+    store.put_many({f"/mass/{number:03}": b"1" for number in range(140)})
+    visit(page, "/mass/", "000")
+    editor(page).wait_for()
+    page.goto(f"{page.url.partition('#')[0]}#changes?prefix=/mass/")
+    expect(page.locator("#following")).to_have_text("The latest 100 retained changes.")
+    deletes = page.locator("#events .problem")
+    store.txn(when().then(Keys("/mass/100", "/mass/140").delete()))
+    expect(deletes).to_have_count(40)
+
+    store.txn(when().then(*(Key(f"/mass/{number:03}").put(b"2") for number in range(120))))
+    expect(page.locator("#following")).to_contain_text("has 20 more.")
+    click(page, "Show older changes")
+    expect(deletes).to_have_count(40)
+    expect(page.locator("#events tbody tr")).to_have_count(200)
+
+    store.put("/mass/000", b"3")
+    page.get_by_role("link", name="/mass/000").first.click()
+    expect(editor(page)).to_have_value("3")
+
+
+def test_selection_pauses_updates_with_a_notice(page, store):
+    store.put("/selected/a", b"1")
+    visit(page, "/selected/")
+    page.get_by_role("link", name="a", exact=True).select_text()
+    store.put("/selected/b", b"1")
+    expect(page.locator("#freshness")).to_contain_text(re.compile(r"Paused: text is selected\. .* \d+ s ago"))
+    assert page.evaluate("() => String(getSelection())") == "a"
+    page.evaluate("() => getSelection().empty()")
+    expect(page.locator("#entries a")).to_have_text(["a", "b"])
+    expect(page.locator("#freshness")).to_be_hidden()
+
+
+@pytest.mark.parametrize("is_noticed", [False, True])
+def test_expired_key_is_saved_only_with_a_chosen_ttl(page, store, is_noticed):
+    key = f"/expired/{is_noticed}"
+    store.put_with_ttl(key, b"1", 3_600_000)
+    visit(page, "/expired/", str(is_noticed))
+    editor(page).fill("2")
+    # The same value changes only the TTL.
+    store.put_with_ttl(key, b"1", 100)
+    until(lambda: store.get(key) is None, "the expiry")
+    if not is_noticed:
+        click(page, "Save")
+    expect(page.locator(".details")).to_contain_text("This key has expired.")
+    click(page, "Save")
+    expect(page.get_by_role("alert")).to_contain_text("This key has expired. Enter a new TTL")
+    assert store.get(key) is None
+    page.keyboard.type("5m" if is_noticed else "none")
+    save(page)
+    assert (store.get(key).raw, bool(store.get(key).lease)) == (b"2", is_noticed)
+
+
+def test_page_checks_a_write_whose_response_is_lost(page, store):
+    def lose(operation, is_applied, meanwhile=lambda: None):
+        def handle(route):
+            if is_applied:
+                route.fetch()
+            meanwhile()
+            route.abort()
+
+        page.route(f"**/{operation}?*", handle, times=1)
+
+    alert = page.get_by_role("alert")
+    page.on("dialog", lambda dialog: dialog.accept())
+    visit(page, "/lost/")
+    click(page, "New key")
+    page.keyboard.type("a")
+    editor(page).fill("1")
+    lose("put", is_applied=True)
+    click(page, "Save")
+    expect(alert).to_contain_text("Saved. The response was lost")
+
+    editor(page).fill("2")
+    lose("put", is_applied=False)
+    click(page, "Save")
+    expect(alert).to_contain_text("nothing was written so far")
+    lose("put", is_applied=True, meanwhile=lambda: store.put("/lost/a", b"3"))
+    click(page, "Save")
+    expect(alert).to_contain_text("another client has changed the key")
+    expect(editor(page)).to_have_value("2")
+
+    click(page, "Reload")
+    expect(editor(page)).to_have_value("3")
+    lose("delete", is_applied=True)
+    click(page, "Delete")
+    expect(alert).to_contain_text("Deleted. The response was lost")
+    assert store.get("/lost/a") is None
 
 
 def test_links_are_readable(page, store):

@@ -82,7 +82,6 @@ def check_as_admin(page, cluster, store):
     assert page.locator(".versions").get_by_text("-0").first.evaluate("time => time.scrollWidth <= time.clientWidth")
 
     follow_links(page, "Changes")
-    expect(page.locator("#following")).to_contain_text("0 new changes so far")
     expect(page.locator("#events tbody tr").first).to_contain_text(
         re.compile(r":\d+put\(admin\) 127.0.0.1/topics/orders3")
     )
@@ -151,7 +150,7 @@ def check_as_viewer(page):
     expect(page.get_by_role("button", name="Restore")).to_have_count(0)
 
     follow_links(page, "← Key list")
-    page.get_by_label("Search key names").fill("S")
+    page.get_by_label("Search").fill("S")
     page.keyboard.press("Enter")
     expect(page.locator("#entries a")).to_have_text(["/topics", f"/topics/{MARKUP}", "/topics/orders"])
     page.get_by_label("Deleted keys").check()

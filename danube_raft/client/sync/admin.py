@@ -123,7 +123,7 @@ class AdminStore(StoreBase):
         return self._send(request, endpoint=endpoint)
 
     def lock_list(self, prefix: str | bytes = "") -> tuple[list[LockInfo], bool]:
-        """List the locks and elections under `prefix`, from one node's local state.
+        """List the locks and elections under `prefix`.
 
         Returns:
             The locks, and whether the list is complete. In a very large store it may be incomplete.

@@ -5,6 +5,7 @@ import json
 import random
 import threading
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 from urllib.parse import urlsplit
@@ -12,16 +13,17 @@ from urllib.parse import urlsplit
 import pytest
 
 from danube_raft import MetadataStore
-from danube_raft.errors import Compacted, DanubeRaftError, Timeout
+from danube_raft.errors import Compacted, DanubeRaftError, NoLeader, Timeout
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.wire.arguments import READ_ACCESS, WRITE_ACCESS
 from danube_raft_cli.diagnostics.checks import CheckResult
 from danube_raft_cli.key_history import retained_changes
 from danube_raft_cli.ui import api as api_module
-from danube_raft_cli.ui import search
+from danube_raft_cli.ui import changes, search
 from danube_raft_cli.ui.api import UiApi
 from danube_raft_cli.ui.server import UiServer
+from tests.support.nodes.real_node import until
 
 JSON = {"Content-Type": "application/json"}
 
@@ -182,46 +184,95 @@ def test_edit_is_rejected_if_key_changed_concurrently(api, store):
     ]
 
 
-def test_change_stream_resumes_after_last_event_id(api, store):
-    store.put("/ui/a", b"1")
-    last_revision = store.get("/ui/a").mod_revision
-    store.put("/ui/b", b"2")
-    store.delete("/ui/a")
-    events = []
-    with closing(api.changes({"prefix": "/ui/"}, str(last_revision))) as stream:
-        while len(events) < 2:
-            events += next(stream)[1]["events"]
-    assert [(event["kind"], event["key"]["text"]) for event in events] == [
-        ("put", "/ui/b"),
-        ("delete", "/ui/a"),
-    ]
+def describe_changes(page):
+    return [(event["mod_revision"], event["kind"], event["key"]["text"]) for event in page["events"]]
 
 
-@pytest.mark.parametrize("limit", [1, 3, 100])
-def test_change_stream_opens_with_newest_retained_changes(api, store, monkeypatch, limit):
-    monkeypatch.setattr("danube_raft_cli.ui.changes.MAX_PAST_EVENTS", limit)
-    prefix, revisions = f"/ui/past{limit}/", []
-    for other_count in range(5):
-        revisions.append(store.put(prefix + "a", b"1").revision)
-        for _ in range(other_count):
-            store.put("/ui/other", b"1")
-    with closing(api.changes({"prefix": prefix}, "")) as stream:
-        events = next(stream)[1]["events"]
-        revisions = [*revisions[-limit:], store.put(prefix + "b", b"2").revision]
-        events += next(batch["events"] for _, batch in stream if batch["count"])
-    assert [event["mod_revision"] for event in events] == revisions
-    assert {(event["host"], event["cause"]) for event in events} == {("127.0.0.1", "request")}
+@pytest.mark.parametrize("page_events", [1, 3, 100])
+def test_pages_of_changes_list_every_change_once_newest_first(api, store, monkeypatch, page_events):
+    monkeypatch.setattr(changes, "PAGE_EVENTS", page_events)
+    rng, prefix, model = random.Random(page_events), f"/ui/past{page_events}/", []
+    for _ in range(3):
+        keys = [f"{prefix}{number}" for number in range(rng.randint(1, 5))]
+        model += [(store.put(key, b"1").revision, "put", key) for key in keys]
+        store.put("/ui/other", b"1")
+        store.delete_prefix(prefix)
+        model += [(store.revision(), "delete", key) for key in keys]
+
+    page = api.changes({"prefix": prefix})
+    assert (page["events"][0]["revision_changes"], page["events"][0]["host"]) == (len(keys), "127.0.0.1")
+    listed = describe_changes(page)
+    while not page["is_complete"]:
+        revision = listed[-1][0]
+        skip = sum(change[0] == revision for change in listed)
+        page = api.changes({"prefix": prefix, "revision": str(revision), "skip": str(skip)})
+        listed += describe_changes(page)
+    assert listed == model[::-1]
 
 
-def test_change_stream_reports_timeout_and_retries_after_compaction(api, store, monkeypatch):
+def test_poll_for_changes_is_complete_unless_it_leaves_a_gap(api, store, monkeypatch):
+    monkeypatch.setattr(changes, "PAGE_EVENTS", 2)
+    first, second, third = (store.put("/ui/polled", value).revision for value in (b"1", b"2", b"3"))
+
+    def poll(after):
+        page = api.changes({"prefix": "/ui/polled", "after": str(after)})
+        return [event["mod_revision"] for event in page["events"]], page["is_complete"]
+
+    assert poll(third) == ([], True)
+    assert poll(first) == ([third, second], True)
+    assert poll(first - 1) == ([third, second], False)
+    store.compact(second)
+    assert poll(first) == poll(third + 1_000) == ([third], False)
+
+
+def test_changes_report_timeout_and_retry_after_compaction(api, store, monkeypatch):
     revision = store.put("/ui/retry", b"1").revision
     read = Mock(side_effect=[Timeout, Compacted, retained_changes(store, "/ui/retry")])
-    monkeypatch.setattr("danube_raft_cli.ui.changes.retained_changes", read)
-    monkeypatch.setattr("danube_raft_cli.ui.changes.MAX_PAST_EVENTS", 1)
+    monkeypatch.setattr(changes, "retained_changes", read)
+    query = {"prefix": "/ui/retry", "after": str(revision - 1)}
     with pytest.raises(Timeout):
-        next(api.changes({"prefix": "/ui/retry"}, ""))
-    _, batch = next(api.changes({"prefix": "/ui/retry"}, ""))
-    assert [event["mod_revision"] for event in batch["events"]] == [revision]
+        api.changes(query)
+    assert describe_changes(api.changes(query)) == [(revision, "put", "/ui/retry")]
+
+
+def test_views_without_a_quorum_report_the_age_of_their_data(api, store, monkeypatch):
+    store.put("/ui/a", b"1")
+    views = [partial(view, {"key": "/ui/a"}) for view in (api.key, api.folder, api.locks, api.search, api.changes)]
+    call = store._call
+
+    def call_without_quorum(request, consistency=None, *args, **kwargs):
+        if consistency == "linearizable" or (consistency is None and request.op not in ("whoami", "status")):
+            raise NoLeader
+        return call(request, consistency, *args, **kwargs)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(store, "_call", call_without_quorum)
+        assert [view()["staleness"]["age_ms"] for view in views] == [None] * len(views)
+    api.cluster({})
+    with monkeypatch.context() as patch:
+        patch.setattr(store, "_call", call_without_quorum)
+        assert all(0 <= view()["staleness"]["age_ms"] < 60_000 for view in views)
+    until(lambda: views[0]()["staleness"] is None, "current data")
+
+
+def test_only_a_folder_can_be_deleted(api, store):
+    store.put_many({"/ui/topics/a": b"1", "/ui/topics_archive/b": b"1"})
+    assert [api.folder({"prefix": prefix})["may_delete"] for prefix in ("/ui/topics", "/ui/topics/")] == [False, True]
+    for handler in (api.preview_delete, api.delete_folder):
+        with pytest.raises(DanubeRaftError, match="no folder"):
+            handler({"prefix": "/ui/topics", "revision": str(store.revision())})
+    assert store.count("/ui/topics") == 2
+
+
+def test_search_in_values_finds_each_spelling_across_pages_of_large_values(api, store):
+    spellings = ["tcp://Zürich:80", json.dumps("tcp://zürich:80"), json.dumps("tcp://zürich:80").replace("/", "\\/")]
+    values = {f"/ui/v/{number}": b"\xff" * 900_000 + text.encode() for number, text in enumerate(spellings * 3)}
+    store.put_many(values | {"/ui/v/tcp://zürich": b"only the name"})
+    results, pages = search_all(api, prefix="/ui/v/", text="TCP://zürich", **{"in": "values"})
+    assert results == [key.encode() for key in values]
+    assert len(pages) > 1
+    assert pages[0]["total"] == sum(page["scanned"] for page in pages) == 10
+    assert pages[0]["entries"][0]["excerpt"] == "…" + "\ufffd" * 20 + "tcp://Zürich:80"
 
 
 def search_all(api, **query):
