@@ -132,6 +132,9 @@ export async function historyView(key, restore) {
     const version = versions[index],
       author = renderAuthor(version),
       choice = (latestChoice = {});
+    // The next change of the key must not move the selection.
+    if (currentRoute().key === key.id && currentRoute().query.tab !== "value")
+      replaceRoute({tab: "history", revision: version.mod_revision});
     buttons.forEach((each, position) => (each.ariaCurrent = position === index ? "true" : null));
     const diff = await Promise.all([versions[baseIndex], version].map(fetchValue)).then(
       values => ({...diffView(...values), value: values[1]}),
@@ -182,10 +185,7 @@ export async function historyView(key, restore) {
         version.time_ms > 0 && span("faint", formatTimestamp(version.time_ms)),
         version.kind === "put" && span("data faint", version.value.encoding === "text" ? version.value.text : "binary"),
       ],
-      () => {
-        replaceRoute({tab: "history", revision: version.mod_revision});
-        show(position);
-      },
+      () => show(position),
     ),
   );
   // For a deleted key, the last value matters more than the delete.

@@ -254,7 +254,7 @@ function showCard(card, info) {
 function replaceCard(card, info) {
   const position = card.editor.position(),
     focused = $("record").contains(document.activeElement) && document.activeElement;
-  if (!card.unanswered) setChildren(card.outcome);
+  card.outcome.querySelector(".ok")?.remove();
   showCard(card, info);
   if (position) card.editor.moveTo(position, focused && focused.matches("textarea"));
   if (focused && document.activeElement === document.body) $("record").querySelector("h2").focus();

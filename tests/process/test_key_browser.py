@@ -253,12 +253,13 @@ def test_deleted_key_is_restored_unless_recreated(page, store):
     page.get_by_role("link", name="note").click()
     expect(page.locator(".diff mark")).to_have_text(["one", "two"])
     check_layouts(page, "deleted")
-    page.on("dialog", lambda dialog: dialog.accept())
-    store.put("/gone/note", b"newer")
+    page.once("dialog", lambda dialog: (store.put("/gone/note", b"newer"), dialog.accept()))
     click(page, "Restore this version")
     expect(page.get_by_role("alert")).to_contain_text("already exists")
     assert store.get("/gone/note").raw == b"newer"
     store.delete("/gone/note")
+    expect(page.locator(".versions .problem")).to_have_count(2)
+    page.once("dialog", lambda dialog: dialog.accept())
     click(page, "Restore this version")
     expect(page.get_by_role("alert")).to_have_text("Restored.")
     assert b"xtwoy" in store.get("/gone/note").raw
@@ -397,7 +398,7 @@ def test_deleted_folder_is_counted_first_and_undone(page, store):
     page.keyboard.press("Enter")
     expect(notices).to_contain_text("Restored 5 of 6 keys")
     expect(notices.locator("summary")).to_contain_text(["another client has written"])
-    expect(editor(page)).to_have_value("1")
+    expect(page.locator(".versions button").first).to_contain_text("current")
     notices.locator("summary").first.click()
     check_layouts(page, "undo-done")
     assert [record.raw for record in store.get_prefix("/tenants/acme/")] == [b"1", b"2", b"1"]

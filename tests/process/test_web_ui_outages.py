@@ -76,8 +76,7 @@ def test_views_are_marked_without_a_quorum_or_a_server_and_recover(tmp_path):
         leases = open_tab("leases")
         expect(page.locator("#record .problem")).to_be_visible()
         expect(leases.locator("#leases .problem")).to_be_visible()
-        for node in cluster.nodes[1:]:
-            node.start()
+        cluster.restart(*cluster.nodes[1:])
         expect(page.locator(".versions")).to_contain_text("current")
         expect_data(leases, "leases")
         for tab in (page, leases):
