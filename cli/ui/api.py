@@ -83,14 +83,6 @@ def _parse_upload(fields: Query) -> Dump:
     return dump_file.parse_file(content, fields.get("name", "the file"))
 
 
-def _parse_folder(query: Query) -> bytes:
-    """The field `prefix`, which must end with a slash, because `/topics` would include `/topics_archive/`."""
-    prefix = key_field(query, "prefix")
-    if not prefix.endswith(b"/"):
-        raise InvalidArgument("cannot delete a prefix that is no folder: select a folder, whose name ends with a slash")
-    return prefix
-
-
 def _severity_sort_key(result: CheckResult) -> tuple[int, int]:
     """The sort key of a check's result: its level, then the checks that affect the whole cluster."""
     rank = CLUSTER_WIDE_CHECKS.index(result.check) if result.check in CLUSTER_WIDE_CHECKS else len(CLUSTER_WIDE_CHECKS)
@@ -276,12 +268,12 @@ class UiApi:
 
     def preview_delete(self, query: Query) -> dict[str, Any]:
         """What deleting the keys below `prefix` would do, and the revision to confirm."""
-        return folder_delete.preview_delete(self._store, _parse_folder(query))
+        return folder_delete.preview_delete(self._store, key_field(query, "prefix"))
 
     def delete_folder(self, fields: Query) -> dict[str, Any]:
         """Delete the keys below `prefix`, unless one is newer than the previewed `revision`."""
         revision = parse_number(fields.get("revision", ""))
-        return folder_delete.delete_folder(self._store, _parse_folder(fields), revision)
+        return folder_delete.delete_folder(self._store, key_field(fields, "prefix"), revision)
 
     def find_delete(self, fields: Query) -> dict[str, Any]:
         """Whether the keys below `prefix` were deleted after the previewed `revision`."""

@@ -11,7 +11,6 @@ import {unhex} from "./route.js";
 // The list and the open key reload on this event.
 const announceChange = () => dispatchEvent(new Event("keyschange"));
 
-const isUncertain = error => !error.kind || error.kind === "Uncertain";
 
 function addNotice() {
   const element = h("div", {class: "notice", tabindex: "-1"});
@@ -120,7 +119,7 @@ function offerUndo(showNotice, folder, {deleted, revision, ttls, undo_command}, 
     showNotice("note", paragraph("", `Restoring ${plural(deleted, "key")} in `, folderName(), "…"));
     try {
       // A repeated undo writes only what is missing, and counts the other keys as unchanged.
-      const result = await requestUndo().catch(error => (isUncertain(error) ? requestUndo() : Promise.reject(error))),
+      const result = await requestUndo().catch(error => (error.isUncertain ? requestUndo() : Promise.reject(error))),
         restored = formatCount(result.created + result.unchanged);
       showNotice(
         resultKind(result),
@@ -134,7 +133,7 @@ function offerUndo(showNotice, folder, {deleted, revision, ttls, undo_command}, 
         result.interruption && button("Undo", undo),
       );
     } catch (error) {
-      const doubt = isUncertain(error) && paragraph("", "Undo may have restored keys. It is safe to repeat it.");
+      const doubt = error.isUncertain && paragraph("", "Undo may have restored keys. It is safe to repeat it.");
       showNotice("problem", [summary(), doubt, errorMessage(error)], button("Undo", undo));
     }
     announceChange();
@@ -167,7 +166,7 @@ async function deleteFolder(folder, warning = null) {
     try {
       result = await callApi("delete_folder", {}, {change});
     } catch (error) {
-      if (!isUncertain(error)) throw error;
+      if (!error.isUncertain) throw error;
       return checkLostWrite(subject, error, check);
     }
     if (result.has_new_keys)
@@ -290,7 +289,7 @@ async function importFile(folder, file, maxBytes) {
     try {
       result = await callApi("import", {}, {change: {...change, revision: String(plan.revision)}});
     } catch (error) {
-      if (!isUncertain(error)) throw error;
+      if (!error.isUncertain) throw error;
       return checkLostWrite(subject, error, check);
     }
     const counts = importCounts(result.created, result.overwritten, result.unchanged);

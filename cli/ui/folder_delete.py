@@ -243,8 +243,9 @@ def _is_restored(current: KeyVersion, old: KeyVersion) -> bool:
 
 
 def _check_prefix(prefix: bytes) -> None:
-    if not prefix:
-        raise InvalidArgument("cannot delete all keys at once: select a folder")
+    """A prefix such as `/topics` would include `/topics_archive/`."""
+    if not prefix.endswith(b"/"):
+        raise InvalidArgument("cannot delete all keys, or a prefix that is no folder: open a folder first")
 
 
 def _restore_command(prefix: bytes, revision: int) -> str:

@@ -121,7 +121,7 @@ class Model:
 def test_folder_delete_and_undo_match_model(api, store, seed):
     model = Model(store, seed)
     model.write_randomly(40)
-    prefix = model.rng.choice([b"/m/a/", b"/m/a", b"/m/a/\xff", b"/m/"])
+    prefix = model.rng.choice([b"/m/a/", b"/m/a/", b"/m/a/\xff/", b"/m/"])
     folder, result = {"prefix_id": prefix.hex()}, {"has_new_keys": True}
     while result.get("has_new_keys"):
         preview, confirmed_keys = api.preview_delete(folder), model.below(prefix)
