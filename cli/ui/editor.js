@@ -111,13 +111,13 @@ function viewNames({text, encoding}, keyName) {
 
 // `value` is {text, encoding} from the server. `content()` returns the text to save, in the same encoding: what the
 // user has last edited, as it was shown.
-export function valueEditor(value, {keyName, readonly, oninput, view: preferredView, onview}) {
+export function valueEditor(value, {initialText, keyName, readonly, oninput, view: preferredView, onview}) {
   const views = viewNames(value, keyName),
     firstView = views.includes(preferredView) ? preferredView : views[0];
   const element = h("div", {class: "pane"});
   // `baseText` is the content when the current view was opened, and `displayed` is the text that the view displayed for
   // it.
-  let baseText = value.text,
+  let baseText = initialText,
     displayed = null,
     area = null,
     isFormatted = false;

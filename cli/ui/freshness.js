@@ -113,7 +113,6 @@ function markViews() {
     view.element.classList.toggle("stale", hasData && Boolean(cause));
     const pause = hasData && view.intervalMs < Infinity && findPause(view);
     if (hasData && cause) marks.unshift({level: "problem", title: "Out of date", view, text: cause});
-    // A notice that appears during a click or a drag would move the page.
     else if (pause && view.loadedAt > view.shownAt) marks.push({level: "note", title: "Paused", view, text: pause});
   }
   showMark(marks);

@@ -42,7 +42,7 @@ async function write(operation, change, value) {
   const card = openCard,
     focused = document.activeElement;
   const attempt = {operation, value, id: change.key_id, revision: Number(change.revision)};
-  attempt.position = operation === "put" && card.editor.position();
+  attempt.editorText = card.editor.content();
   Object.assign(card, {isWriting: true, unanswered: null});
   setChildren(card.outcome);
   $("record").inert = true;
@@ -58,7 +58,7 @@ async function write(operation, change, value) {
       ),
     );
   } catch (error) {
-    card.unanswered = error.isUncertain && attempt;
+    Object.assign(card, {unanswered: error.isUncertain && attempt, needsHistory: true});
     setChildren(
       card.outcome,
       error.isUncertain ? paragraph("warning", "The response was lost. Checking the key…") : errorMessage(error),
@@ -72,12 +72,16 @@ async function write(operation, change, value) {
   }
 }
 
-async function finishWrite(card, {operation, id, position}, successText) {
+async function finishWrite(card, {operation, id, editorText}, successText) {
   noteWrite(id, operation === "delete");
   if (openCard !== card) return;
-  const isRouted = currentRoute().view === "keys";
+  const {editor, format, value} = card,
+    position = operation === "put" && editor.position(),
+    isRouted = currentRoute().view === "keys";
+  // The user may have typed on while the page was checking a lost response.
+  const draft = editor.hasEdits() && editor.content() !== editorText && {...value, text: editor.content()};
   if (isRouted) replaceRoute({tab: null, revision: null});
-  await showKey(id, {successText, format: card.format});
+  await showKey(id, {successText, format, draft});
   $("record").inert = false;
   if (openCard.id !== id) return;
   if (position) openCard.editor?.moveTo(position, true);
@@ -135,20 +139,26 @@ function valuePane(card) {
   const {key, record, may_write} = card.info,
     unsavedLabel = span("warning");
   const value = (card.value = record?.value ?? {text: "", encoding: "text"});
+  const showEdits = () => {
+    unsavedLabel.textContent = !editor.hasEdits()
+      ? ""
+      : editor.isReformatted()
+        ? "Unsaved edits. Saving stores this layout; to keep the stored one, edit in Raw."
+        : "Unsaved edits";
+  };
   const editor = (card.editor = valueEditor(value, {
+    initialText: card.draft?.encoding === value.encoding ? card.draft.text : value.text,
     keyName: key?.text ?? "",
     readonly: !may_write,
     view: card.format,
     onview: view => (card.format = view),
     oninput: () => {
-      unsavedLabel.textContent = !editor.hasEdits()
-        ? ""
-        : editor.isReformatted()
-          ? "Unsaved edits. Saving stores this layout; to keep the stored one, edit in Raw."
-          : "Unsaved edits";
+      showEdits();
       setChildren(card.outcome);
     },
   }));
+  card.draft = null;
+  showEdits();
   card.save = (force = "") => save(card, force);
   const remove = () =>
     confirm(`Delete ${key.text}${hasEdits() ? " and discard your unsaved edits" : ""}?`) &&
@@ -299,7 +309,9 @@ function follow(card, id) {
   };
   const showError = error =>
     card.info || setChildren($("record"), h("h2", {class: "data"}, unhex(id)), card.outcome, errorMessage(error));
-  return keepCurrent($("record"), load, {showError}).firstLoad;
+  // A new history would reset the compared version and the position in the differences.
+  const findPause = () => document.activeElement.closest(".history select, .diff") && "the comparison has the focus";
+  return keepCurrent($("record"), load, {showError, findPause}).firstLoad;
 }
 
 // The user has returned to the open key, by a link or with the Back button.
@@ -310,10 +322,11 @@ export function revisitKey() {
   refresh($("record"));
 }
 
-export async function showKey(id, {successText = "", format = null} = {}) {
+export async function showKey(id, {successText = "", format = null, draft = null} = {}) {
   const card = (openCard = {
     id,
     format,
+    draft,
     takesFocus: true,
     outcome: h("div", {role: "alert"}, successText && paragraph("ok", successText)),
     historyPane: h("div", {class: "pane"}, paragraph("faint", "Loading…")),

@@ -690,3 +690,39 @@ def test_links_are_readable(page, store):
       return routes.map(route => parseRoute(new URL(keysHref(...route), location).hash)).map(r => [r.folder, r.key]);
     }"""
     assert page.evaluate(round_trip, routes) == routes
+
+
+def test_edits_after_a_lost_response_are_kept(page, store):
+    store.put("/late/a", b"1")
+    visit(page, "/late/", "a")
+    editor(page).fill("2")
+    page.route("**/key?*", lambda route: route.abort())
+    page.route("**/put?*", lambda route: (route.fetch(), route.abort()), times=1)
+    click(page, "Save")
+    expect(page.get_by_role("alert")).to_contain_text("The response was lost")
+    editor(page).fill("3")
+    page.unroute("**/key?*")
+    expect(page.get_by_role("alert")).to_contain_text("Saved. The response was lost")
+    expect(editor(page)).to_have_value("3")
+    expect(page.locator("#record")).to_contain_text("Unsaved edits")
+    save(page)
+    assert store.get("/late/a").raw == b"3"
+
+
+def test_comparison_stays_in_place_while_its_key_changes(page, store):
+    for value in (b"1", b"2", b"3"):
+        store.put("/compared/a", value)
+    visit(page, "/compared/", "a")
+    click(page, "History")
+    base = page.get_by_label("Compare with")
+    base.focus()
+    base.select_option(index=2)
+    expect(page.locator(".diff .removed mark")).to_have_text("1")
+    box = base.bounding_box()
+    store.put("/compared/a", b"4")
+    expect(page.locator("#freshness")).to_contain_text("Paused: the comparison has the focus")
+    expect(page.locator(".diff .removed mark")).to_have_text("1")
+    assert base.bounding_box() == box
+    check_layouts(page, "paused")
+    base.blur()
+    expect(page.locator(".versions button")).to_have_count(4)
