@@ -1,7 +1,7 @@
 // The actions on the open folder: export, import, and delete with its undo.
 //
 // A write first shows its preview in a modal dialog. Its result is a notice above the list, which stays until the user
-// dismisses it, so that an undo survives browsing. If the response to a write is lost, the page finds out what happened.
+// dismisses it, so that an undo survives browsing. If the response to a write is lost, the page checks its outcome.
 
 import {$, button, h, paragraph, setChildren, span, table} from "./dom.js";
 import {errorMessage, formatBytes, formatCount, plural, preview, renderInlineCode} from "./format.js";
@@ -10,7 +10,6 @@ import {unhex} from "./route.js";
 
 // The list and the open key reload on this event.
 const announceChange = () => dispatchEvent(new Event("keyschange"));
-
 
 function addNotice() {
   const element = h("div", {class: "notice", tabindex: "-1"});
