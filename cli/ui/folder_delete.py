@@ -158,7 +158,7 @@ def delete_folder(store: MetadataStore, prefix: bytes, preview_revision: int) ->
 def find_delete(store: MetadataStore, prefix: bytes, preview_revision: int, ttls: str) -> dict[str, Any]:
     """The lost result of `delete_folder`, from the history. `ttls` is from the preview.
 
-    The delete is the revision that removed the last of the previewed keys.
+    The delete is the revision that removed the last of the previewed keys, unless that was the end of a lease.
     """
     _check_prefix(prefix)
     remaining_keys = {key_bytes(record.key) for record in _list_keys(store, prefix, preview_revision)}
@@ -173,6 +173,8 @@ def find_delete(store: MetadataStore, prefix: bytes, preview_revision: int, ttls
     if not deleted_counts or not all(key.startswith(_RESERVABLE_PREFIXES) for key in remaining_keys):
         return {"deleted": 0}
     revision = max(deleted_counts)
+    if any(record.cause != "request" for record in store.audit([revision]).values()):
+        return {"deleted": 0}
     return _describe_delete(store, prefix, deleted_counts[revision], revision, _parse_ttls(ttls))
 
 

@@ -294,9 +294,11 @@ function updateCard(card, info, endCause) {
   if (revisionOf(info) !== revisionOf(card.info)) {
     if (!info.record && (isEdited || hasEndedWithLease(endCause))) showEnd(card, info, endCause);
     else if (!isEdited) return replaceCard(card, info);
-    else return refreshChildren(card.details, conflictNote(info));
   }
-  refreshChildren(card.details, card.end ? endNote(card.end) : recordDetails(info));
+  const hasConflict = revisionOf(info) !== revisionOf(card.info);
+  refreshChildren(card.details, hasConflict ? conflictNote(info) : card.end ? endNote(card.end) : recordDetails(info));
+  card.needsHistory ||= hasConflict && card.conflictRevision !== revisionOf(info);
+  card.conflictRevision = revisionOf(info);
   if (card.needsHistory && card.tab === "History") loadHistory(card);
 }
 

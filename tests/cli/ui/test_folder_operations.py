@@ -447,3 +447,10 @@ def test_lease_pages_list_every_lease_once_with_its_keys(api, store, monkeypatch
     assert api.leases({"lease": "70003"})["leases"] == []
     with pytest.raises(InvalidArgument, match="not a lease ID"):
         api.leases({"lease": str(2**64)})
+
+
+def test_end_of_a_lease_is_not_taken_for_a_lost_delete(api, store):
+    lease = store.lease_grant(60_000)
+    revision = store.put("/ended/a", b"1", lease=lease).revision
+    store.lease_revoke(lease)
+    assert api.find_delete({"prefix": "/ended/", "revision": str(revision)}) == {"deleted": 0}
