@@ -10,7 +10,6 @@ import base64
 import threading
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 import typer
@@ -21,7 +20,7 @@ from danube_raft.client.record import LockInfo, sort_lock_queue
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Key, when
 from danube_raft.client.value import RAW
-from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseNotFound
+from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseNotFound, PermissionDenied
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.node.condition import FULL_DISK, LOW_SPACE
@@ -252,6 +251,9 @@ class UiApi:
 
     def leases(self, query: Query) -> dict[str, Any]:
         """A page of leases, or a single lease, with their keys."""
+        # Reads of leases go through the Raft log, so their own error would speak of a write.
+        if staleness := self._staleness.measure():
+            raise DanubeRaftError(staleness["cause"])
         return list_leases(self._store, query)
 
     # ---------------------------------------------------------------- whole folders
@@ -360,7 +362,10 @@ class UiApi:
         return _entries_json(entries), start_key
 
     def key(self, query: Query) -> dict[str, Any]:
-        """A record with its lease, and whether the user may write the key."""
+        """A record with its lease, and whether the user may write the key.
+
+        The nodes count each denied request as an error, so a poll passes `denied_lease` back, which is not read again.
+        """
         key = to_key(key_field(query, "key"))
         staleness = self._staleness.measure()
         record = self._store.get(key, consistency=SESSION)
@@ -372,11 +377,20 @@ class UiApi:
             "staleness": staleness,
         }
         if record is not None and record.lease and staleness is None:
-            # This can fail because the lease may belong to another user, and its remaining TTL requires a leader.
-            with suppress(DanubeRaftError):
-                lease = self._store.lease_time_to_live(record.lease)
-                response["lease"] = {"ttl_ms": lease.ttl_ms, "left_ms": lease.left_ms, "keys": lease.keys}
+            response |= self._read_lease_fields(record.lease, query.get("denied_lease"))
         return response
+
+    def _read_lease_fields(self, lease_id: int, denied_lease: str | None) -> dict[str, Any]:
+        if str(lease_id) == denied_lease:
+            return {}
+        try:
+            lease = self._store.lease_time_to_live(lease_id)
+        except PermissionDenied:
+            return {"denied_lease": str(lease_id)}
+        except DanubeRaftError:
+            # The lease or the leader has gone since the key was read.
+            return {}
+        return {"lease": {"ttl_ms": lease.ttl_ms, "left_ms": lease.left_ms, "keys": lease.keys}}
 
     def search(self, query: Query) -> dict[str, Any]:
         """The next keys below `prefix` whose name or value contains `text`."""

@@ -5,8 +5,10 @@ import {errorMessage, formatCount, formatDuration, plural} from "./format.js";
 import {keepCurrent} from "./freshness.js";
 import {keyLink, leaseHref, leaseLink} from "./route.js";
 
-// Reads of leases go through the Raft log.
-const INTERVAL_MS = 5000;
+// Each load reads all leases through the Raft log, so many leases are refreshed less often.
+const MIN_INTERVAL_MS = 5000,
+  INTERVAL_MS_PER_LEASE = 1;
+const intervalMs = total => Math.max(MIN_INTERVAL_MS, total * INTERVAL_MS_PER_LEASE);
 
 function attachedKeys({lease, count, keys, keys_error}) {
   if (!count) return span("faint", "no keys");
@@ -25,7 +27,9 @@ function attachedKeys({lease, count, keys, keys_error}) {
 
 function leaseTable({leases, total, next}, {lease, start}) {
   return [
-    !lease && total > 0 && paragraph("faint", plural(total, "lease")),
+    !lease &&
+      total > 0 &&
+      paragraph("faint", `${plural(total, "lease")}, refreshed every ${formatDuration(intervalMs(total))}`),
     table(
       [
         ["Lease", "short", row => leaseLink(row.lease)],
@@ -59,7 +63,8 @@ export function showLeases({lease = "", start = ""}) {
     );
   const load = async read => {
     const page = await read("leases", query);
+    view.intervalMs = view.loadMs = intervalMs(page.total);
     return () => refreshChildren($("leases"), leaseTable(page, query));
   };
-  keepCurrent($("leases"), load, {showError, intervalMs: INTERVAL_MS});
+  const view = keepCurrent($("leases"), load, {showError, intervalMs: MIN_INTERVAL_MS});
 }

@@ -303,9 +303,11 @@ function updateCard(card, info, endCause) {
 }
 
 function follow(card, id) {
+  const query = {key_id: id};
   const load = async read => {
-    const info = await read("key", {key_id: id}),
+    const info = await read("key", query),
       hasEnded = card.info?.record && !info.record;
+    if (info.denied_lease) query.denied_lease = info.denied_lease;
     const history = hasEnded && (await callApi("history", {key_id: id}).catch(() => null));
     return () => updateCard(card, info, history?.versions?.[0]?.cause);
   };

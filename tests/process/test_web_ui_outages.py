@@ -75,7 +75,7 @@ def test_views_are_marked_without_a_quorum_or_a_server_and_recover(tmp_path):
         page.goto(f"{address}#keys?key=/app/a&tab=history")
         leases = open_tab("leases")
         expect(page.locator("#record .problem")).to_be_visible()
-        expect(leases.locator("#leases .problem")).to_be_visible()
+        expect(leases.locator("#leases .problem")).to_have_text("no node can reach a quorum")
         cluster.restart(*cluster.nodes[1:])
         expect(page.locator(".versions")).to_contain_text("current")
         expect_data(leases, "leases")

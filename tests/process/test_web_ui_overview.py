@@ -173,6 +173,44 @@ def test_tables_are_readable_at_every_width(page, address, store):
     assert not faults, str(faults)
 
 
+def test_many_leases_are_refreshed_less_often(page, address):
+    requests = []
+
+    def list_many_leases(route):
+        requests.append(route.request)
+        route.fulfill(json={"leases": [], "total": 50_000, "next": None})
+
+    page.clock.install()
+    page.route("**/leases?*", list_many_leases)
+    page.goto(f"{address}#leases")
+    expect(page.locator("#leases")).to_contain_text("50,000 leases, refreshed every 50 s")
+    with page.expect_response("**/cluster?*"):
+        page.clock.fast_forward(20_000)
+    assert len(requests) == 1
+    with page.expect_request("**/leases?*"):
+        page.clock.fast_forward(30_000)
+
+
+def test_open_key_is_denied_its_lease_only_once(page, cluster, store, directory):
+    arguments = ("user", "add", "reader", "--read", "/leased/", "--endpoints", cluster.endpoints[0])
+    cluster.nodes[0].run(*arguments, cwd=directory, env=os.environ, check=True)
+    lease = store.lease_grant(HOUR_MS)
+
+    def count_denials():
+        return sum(cluster.await_status(node)["counters"].get("permission_denied", 0) for node in cluster.nodes)
+
+    def write_and_count_denials(value):
+        store.put("/leased/a", value, lease=lease)
+        expect(page.get_by_role("textbox", name="Value")).to_have_value(str(value))
+        return count_denials()
+
+    store.put("/leased/a", 0, lease=lease)
+    with serve_web_ui(cluster, directory / "reader.key") as address:
+        page.goto(f"{address}#keys?key=/leased/a")
+        expect(page.locator("#verdict")).not_to_contain_text("querying")
+        assert write_and_count_denials(1) == write_and_count_denials(2) > 0
+
+
 def test_removed_access_key_is_no_outage(page, cluster, directory):
     def run_user_command(*arguments):
         endpoints = ("--endpoints", cluster.endpoints[0])
