@@ -198,7 +198,7 @@ def retire(settings: Settings, file: ClusterKeyFileArgument) -> None:
     else:
         raise ConfigInvalid(
             f"cannot retire the old cluster key, because {file} does not record which key is old: run `danube-raft key "
-            "switch` first. If a release up to 0.6.0 has already switched the file, delete its second key instead"
+            "switch` first. If the file has been switched already, delete its second key instead"
         )
 
 

@@ -280,8 +280,7 @@ def _check_version(node: SurveyedNode) -> None:
     """Raise ProtocolVersion if the node is too old to report what the checks read."""
     if "version" not in node.status or re.match(r"0\.(\d|10)\.", node.status["version"]):
         raise ProtocolVersion(
-            f"cannot check {node.name}, because it runs a release before 0.11.0: upgrade it, or use the command of "
-            "its release"
+            f"cannot check {node.name}, because its release is too old: upgrade it, or use the command of its release"
         )
 
 

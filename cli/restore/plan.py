@@ -67,7 +67,7 @@ class SkipReason(StrEnum):
     LOCK = "the key is named after its lease, and may belong to a lock or an election"
     USER = "a restore never changes users; use `danube-raft user`"
     TOO_LARGE = "the key or its value exceeds the size limit"
-    LEGACY_CHECKPOINT = "the checkpoint is from release 0.3.0 and may lack keys, so no key is deleted"
+    LEGACY_CHECKPOINT = "the checkpoint has an old format that may lack keys, so no key is deleted"
 
 
 class KeyRestore(NamedTuple):

@@ -41,8 +41,8 @@ SPACE_AVAILABLE = "space_available"
 def too_old_reason(node_names: str) -> Reason:
     """Return the reason why this node does not work with these nodes."""
     return Reason(
-        f"the release of {node_names} is older than 0.11.0, and cannot share a cluster with this node",
-        "upgrade every node to 0.11.0 first, or stop all nodes and then upgrade them",
+        f"the release of {node_names} is too old to share a cluster with this node",
+        "stop all nodes and then upgrade them, or first upgrade every node to the previous release",
     )
 
 

@@ -90,7 +90,7 @@ def check_old_layout(data_dir: DataDir) -> None:
             )
         if has_old_fence(path) and b"danube-raft" in member_dir.read_bytes():
             raise ConfigInvalid(
-                f"data_dir = {str(path)!r} holds no store: the file {MEMBER_DIR} of release 0.4.0 holds no data, so "
+                f"data_dir = {str(path)!r} holds no store: the file {MEMBER_DIR} holds no data, so "
                 f"restore the whole data directory. {wipe_remedy}"
             )
     elif _has_store(member_dir):

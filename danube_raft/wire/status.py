@@ -199,7 +199,7 @@ class ConsensusStatus(_SharedStatus, total=False):
     missing: str
     """Human-readable text that names the unresponsive members."""
     too_old: str
-    """Human-readable text that names the nodes that run a release before 0.11.0. Absent if there is none."""
+    """Human-readable text that names the nodes whose release is too old for this one. Absent if there is none."""
     lost: str
     """Human-readable text that names the members that have lost their data."""
     members: Sequence[MemberStatus]

@@ -29,7 +29,7 @@ from tests.support.nodes.real_node import WAIT_S, RealNode, until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
-TOO_OLD = "is older than 0.11.0"
+TOO_OLD = "is too old"
 WRITE_KEYS = """
 import sys
 from danube_raft import MetadataStore

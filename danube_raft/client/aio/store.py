@@ -278,8 +278,8 @@ class AsyncMetadataStore(AsyncAdminStore):
     ) -> dict[int, AuditRecord]:
         """Return the time, cause, user and client host of each revision. Only admins get users and hosts.
 
-        The result omits a revision that is below the compaction revision, does not exist yet, or was stored by a
-        release before 0.8.0.
+        The result omits a revision that is below the compaction revision, does not exist yet, or was written below
+        feature level 8.
         """
         unique_revisions = tuple(dict.fromkeys(revisions))
         records: list[AuditRecord] = []

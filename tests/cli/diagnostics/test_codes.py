@@ -122,7 +122,7 @@ def test_reworded_messages_give_the_same_diagnosis(case):
 
 @pytest.mark.parametrize("version", ["0.6.0", "0.10.0", "0.10.0.dev1+g1"])
 def test_node_that_is_too_old_gives_one_error(version):
-    with pytest.raises(ProtocolVersion, match=r"cannot check 127.0.0.1:1, because it runs a release before 0\.11\.0"):
+    with pytest.raises(ProtocolVersion, match=r"cannot check 127.0.0.1:1, because its release is too old"):
         survey_of({}, version=version)
 
 

@@ -47,7 +47,7 @@ def test_no_cluster_is_bootstrapped_with_a_seed_that_is_too_old(monkeypatch):
         host.start()
     world.run_for(5_000)
     assert not world.completed_clusters
-    assert all("is older than 0.11.0" in host.node.wait_reason for host in world.hosts[:2])
+    assert all("is too old" in host.node.wait_reason for host in world.hosts[:2])
 
 
 @pytest.mark.slow

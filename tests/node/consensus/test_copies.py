@@ -162,7 +162,7 @@ def test_node_that_is_too_old_is_ignored_until_it_is_upgraded(node, caplog):
     assert not node.pop_peer_messages(peer.PreVoteReply)
     assert 3 not in dict(node.pop_sent(SetPeers)[-1].addresses)
     (reason,) = missing_member_reasons(node.handler.report(node.now))
-    assert f"{ADDRESS_3} (node 3) is older than 0.11.0" in reason.text
+    assert f"{ADDRESS_3} (node 3) is too old" in reason.text
     assert caplog.text.count(reason.text) == 1
 
     assert is_admitted(node, ADDRESS_3, {"boot_epoch": 6, "boot_nonce": 2})
