@@ -14,11 +14,9 @@ from danube_raft.errors import InvalidArgument
 from danube_raft.etcd.api import gateway, lease, monitoring, procedure, scrapes, snapshot
 from danube_raft.etcd.api.auth import calls, logins
 from danube_raft.etcd.api.flow import large_read_queue, large_reads
-from danube_raft.etcd.api.watches import progress, shares, stream
+from danube_raft.etcd.api.watches import shares, stream
 from danube_raft.etcd.grpc import limits as grpc_limits
 from danube_raft.kv import limits as kv_limits
-from danube_raft.kv.history import MAX_EVENTS_PER_COMPACTION
-from danube_raft.kv.lock_index import MAX_KEYS_PER_QUEUE
 from danube_raft.node.consensus.membership.etcd_member_requests import MAX_RESERVATIONS
 from danube_raft.node.consensus.membership.member_changes import MAX_JOINING_NODES
 from danube_raft.node.kv_server.clients.queues import QueueLimit
@@ -40,10 +38,8 @@ VALUES = {
     "Store": [kv_limits.DEFAULT_QUOTA_BYTES, limits.MIN_QUOTA_BYTES, limits.MAX_QUOTA_BYTES],
     "Key history": [CONFIG.history_max_events, CONFIG.history_max_bytes],
     "Atomic prefix delete": [CONFIG.delete_max_keys],
-    "One step of a compaction": [MAX_EVENTS_PER_COMPACTION],
     "Revision, counter, native TTL in milliseconds": [limits.MAX_INTEGER],
     "Keys under the name of a native lock": [kv_limits.MAX_KEYS_PER_LOCK],
-    "Indexed keys under the name of any lock": [MAX_KEYS_PER_QUEUE],
     "IDs in one allocation from a counter": [limits.MAX_IDS_PER_ALLOCATION],
     "ID to which one request advances a counter": [limits.MAX_ADVANCED_ID],
     # Requests and transactions
@@ -83,7 +79,6 @@ VALUES = {
     "Pending requests of one access key": [NODE_QUEUE.max_commands_per_owner, NODE_QUEUE.max_bytes_per_owner],
     "Time that a node works on a request": [limits.MAX_REQUEST_DURATION_MS / 1_000],
     "Page": [CONFIG.page_max_records, CONFIG.page_max_bytes],
-    "Page of leases": [kv_limits.LEASE_PAGE_SIZE],
     "Leases in one renewal": [limits.MAX_LEASES_PER_COMMAND],
     "Revisions in one `audit`": [limits.MAX_AUDIT_REVISIONS],
     "Watches per connection": [CONFIG.watches_per_connection_max],
@@ -108,7 +103,6 @@ VALUES = {
     "Restarts of a large read": [large_reads.MAX_RESTARTS],
     "Watches": [shares.MAX_WATCHES_PER_ETCD_PORT],
     "One revision in a watch": [],
-    "Pending progress requests of a stream": [progress.MAX_WAITING_PROGRESS_REQUESTS],
     "Unanswered requests of a stream": [stream.MAX_QUEUED_RESPONSES, lease.MAX_PENDING_RENEWALS],
     "Waiting logins": [logins.MAX_QUEUED_LOGINS],
     "Login request": [calls.MAX_LOGIN_REQUEST_BYTES],
@@ -116,9 +110,7 @@ VALUES = {
     "Waiting scrapes of `/metrics`": [scrapes.MAX_WAITING_SCRAPES],
     "Connections at `etcd_metrics_listen`": [monitoring.MAX_MONITORING_CONNECTIONS],
     "Calls per connection": [grpc_limits.MIN_CONCURRENT_CALLS],
-    "HTTP/2 frame": [grpc_limits.MAX_FRAME_BYTES],
     "Headers of a request": [grpc_limits.MAX_HEADER_BYTES, grpc_limits.MAX_HEADER_FRAMES],
-    "Start of a message that the port accepts unasked": [grpc_limits.MESSAGE_START_BYTES],
     "Incomplete requests of all connections": [],
     "Canceled calls of a connection that had started": [
         grpc_limits.MAX_STREAM_RESET_BURST,
