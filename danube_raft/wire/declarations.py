@@ -14,6 +14,10 @@ An operation is one class. Its fields are the arguments in wire order, each with
 Validation, routing, feature-level checks and the table in the protocol reference are derived from these classes.
 Senders construct them by keyword, and handlers receive them, so mypy checks every name and type at both ends.
 
+A few places read fields by position instead, so check them if you change the last field of an operation or a result:
+`node/kv_server/handler.py` for a rejected `watch_cancel`, and `locks.py`, `long_polls.py`, `watch_heartbeats.py` and
+`request_log.py` in that package. `client/record.py` unpacks records and events by position.
+
 Modules with declarations must not postpone the evaluation of annotations, because annotations hold the validators.
 '''
 

@@ -10,6 +10,18 @@ at runtime: the receiver casts a decoded map to its type.
 
 A key that is declared as `Annotated[type, GAUGE | COUNTER | HISTOGRAM, description]` is also a metric of that name. The
 description is its help text in /metrics and its text in the reference. A docstring adds what concerns only the report.
+A counter's name gets the suffix `_total`. Describe a `bool` as "1 if …, otherwise 0.". A histogram has the type
+`HistogramCounts`, and its value is the `report()` of a `Histogram` (`node/histogram.py`). These return the values:
+
+    KvStatus                `report` of a service or the handler in `node/kv_server/`
+    ConsensusStatus         `report` of a collaborator or the handler in `node/consensus/`
+    LogStatus               `report` in `node/log_writer/handler.py`
+    EtcdStatus              `_report_to_supervisor` in `etcd/api/process.py`
+    SupervisorDiagnostics   `diagnostics` in `node/supervisor/view.py`
+
+A metric that has labels, or is computed during a scrape, belongs in `NodeCollector` (`node/supervisor/metrics.py`). If
+it has samples only for some reports, add such a report to `list_declared_metrics` in `scripts/reference/metrics.py` and
+to `_FullReport` in `tests/support/compatibility/surface.py`.
 
 Most reports are declared with `total=False`, because any of their keys can be absent: a process that is starting
 reports little or nothing, and a non-admin user receives a subset.
