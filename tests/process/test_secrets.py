@@ -5,7 +5,6 @@ import os
 import urllib.error
 import urllib.request
 from base64 import b64encode
-from itertools import islice
 
 import pytest
 
@@ -77,7 +76,7 @@ def native_outputs(store, endpoint, accounts):
     yield [
         read({"key": "/danube-raft/users/app", "prefix": "/danube-raft/users/"}) for read in api.read_handlers.values()
     ]
-    yield list(islice(api.changes({}, "0"), 1))
+    yield api.changes({})
     password_hash, secret, _ = accounts["app"]
     for op, *arguments in (
         ("user_login", "app"),
