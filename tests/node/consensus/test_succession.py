@@ -87,7 +87,11 @@ def test_paused_leader_does_not_take_its_pending_write_for_a_stalled_disk():
     assert next(filter(None, transfers)) == peer.TimeoutNow(peer.SLOW_CPU)
 
 
-@pytest.mark.parametrize("conditions", [{"between_ms": 100}, {"disk_ms": 400}, {"bytes_per_ms": 20_000}], ids=str)
+@pytest.mark.parametrize(
+    "conditions",
+    [{"between_ms": 100}, {"disk_ms": 400}, {"bytes_per_ms": 20_000}, {"reply_fields": {"commit_ms": 400}}],
+    ids=str,
+)
 def test_leader_stays_unless_a_transfer_clearly_helps(conditions):
     assert lead({1: 300, 3: 300}, **conditions).run(5_000) is None
 
