@@ -112,7 +112,13 @@ class Lock(Lease):
     _is_contended = True
 
     def __init__(
-        self, store: StoreBase, name: str, ttl_ms: int | None, wait_ms: int | None, value: Any, lease: Lease | None
+        self,
+        store: StoreBase,
+        name: str,
+        ttl_ms: int | None,
+        wait_ms: int | None,
+        value: Any,
+        lease: Lease | None = None,
     ) -> None:
         # The asyncio client rejects anything else.
         async_lease = lease._async_resource if isinstance(lease, Lease) else lease  # noqa: SLF001 -- internal to the client

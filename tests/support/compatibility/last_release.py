@@ -34,6 +34,8 @@ TEST_REWRITES = {
         r"\g<0>    has_old_key, has_same_key = False, lambda *_: True\n"
     ),
     r"_next_attempt\(self, now\)": "_next_attempt(*arguments)",  # a wrapper of a method of `Call`
+    r'"fence": RAISES}': '"fence": RAISES, "proclaim": RAISES}',  # the table of a lock's members
+    r'\nARGUMENTS = {"add_listener"': '\nARGUMENTS = {"proclaim": (1,), "add_listener"',
 }
 """Patterns and replacements for the release's tests, which forbid new public names, and may use internal modules."""
 _FAILED_MIRROR_TESTS = [
