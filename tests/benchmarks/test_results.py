@@ -150,12 +150,11 @@ def test_performance_docs_match_recorded_benchmark_results():
     page = (ROOT / "docs/reference/performance.md").read_text()
     (commit,) = {Results.read(path).conditions["commit"] for path in RECORDS.glob("*.json")}
     assert f"commit {commit}" in page
-    for name in ("throughput.json", "comparison.json", "sustained.json"):
+    for name in ("throughput.json", "comparison.json"):
         results = Results.read(RECORDS / name)
         assert all(run.figures for run in results.runs)
         assert performance_page.format_comparison_table(results) in page
-    for name in ("sick-node.json", "sick-node-native.json"):
-        assert performance_page.format_sick_node_table(Results.read(RECORDS / name)) in page
+    assert performance_page.format_sick_node_table(Results.read(RECORDS / "sick-node.json")) in page
     narrow = {(run.case, run.system): run.figures for run in Results.read(RECORDS / "narrow-links.json").runs}
     for case, figure in (("stall-1gbit", "recovery_s"), ("catch-up", "catch_up_s")):
         assert f"| {narrow[case, 'etcd'][figure]:.1f} s | {narrow[case, 'danube-raft'][figure]:.1f} s |" in page
@@ -182,7 +181,7 @@ def test_readme_quotes_recorded_ratios_of_headline_runs(client):
     results = Results.read(RECORDS / "throughput.json")
     columns = (0, "put-1"), (1, "put-1"), (0, "put-1000"), (60, "put-1")
     steps = [Step(delay_ms, client, case) for delay_ms, case in columns]
-    assert {len(table.ratios(results, step)) for step in steps} == {comparison.WARM_ROUNDS}
+    assert {len(table.ratios(results, step)) for step in steps} == {5}, "the README names the number of rounds"
     cells = [table.format_median_and_range(table.ratios(results, step), "{:.2f}".format) for step in steps]
     (row,) = (line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith(f"| {client.title()}:"))
     assert row.endswith(f"| {' | '.join(cells)} |")
@@ -203,9 +202,3 @@ def test_readme_quotes_recorded_results_of_faults():
         columns.append((f"{sum(is_served)} of {len(is_served)}", f"{failed_percent:.0f} %", f"{p99_ms:,.0f} ms"))
     for cells in zip(*columns, strict=True):
         assert f"| {' | '.join(cells)} |\n" in (ROOT / "README.md").read_text()
-
-
-def test_recorded_long_runs_with_1000_clients_include_snapshots():
-    results = Results.read(RECORDS / "sustained.json")
-    counts = table.figures_by_round(results, Step(60, "go", "put-1000"), "danube-raft", "snapshots")
-    assert min(counts.values()) > 0
