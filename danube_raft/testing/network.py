@@ -27,12 +27,12 @@ class Network:
         self._isolated_nodes: list[LocalNode] = []
         self._isolated_pids: list[int] = []
         self._raft_proxies = {
-            node: _start_proxy(node.config.raft_advertise, node.config.raft_listen, self._list_isolated_node_pids)
+            node: _PortProxy(node.config.raft_advertise, node.config.raft_listen, self._list_isolated_node_pids)
             for node in nodes
             if node.config.raft_advertise
         }
         self._client_proxies = {
-            node: _start_proxy(node.config.client_advertise, node.config.client_listen, self._isolated_pids.copy)
+            node: _PortProxy(node.config.client_advertise, node.config.client_listen, self._isolated_pids.copy)
             for node in nodes
             if node.config.client_advertise
         }
@@ -82,13 +82,30 @@ class Network:
         return [pid for node in self._isolated_nodes if (pid := node.pid)]
 
 
-def _start_proxy(address: str, target: str, list_isolated_pids: Callable[[], list[int]]) -> Proxy:
-    proxy_port = _parse_port(address)
+class _PortProxy(Proxy):
+    """A proxy whose sources are CONNECTED and ISOLATED.
 
-    def resolve_source(source_port: int) -> str:
-        return ISOLATED if (source_port, proxy_port) in _list_tree_connections(list_isolated_pids()) else CONNECTED
+    One search covers all connections that were accepted before it. With a search for each, they would wait until their
+    clients time out and connect again, and the queue would only grow.
+    """
 
-    return Proxy(target, resolve_source, proxy_port)
+    def __init__(self, address: str, target: str, list_isolated_pids: Callable[[], list[int]]) -> None:
+        self._port = _parse_port(address)
+        self._list_isolated_pids = list_isolated_pids
+        self._resolved_count = 0
+        self._searched_count = 0
+        self._searched_pids: list[int] = []
+        self._isolated_connections: set[tuple[int, int]] = set()
+        super().__init__(target, self._find_source, self._port)
+
+    def _find_source(self, source_port: int) -> str:
+        pids = self._list_isolated_pids()
+        self._resolved_count += 1
+        if self._resolved_count > self._searched_count or pids != self._searched_pids:
+            self._searched_count = self.accepted_count
+            self._searched_pids = pids
+            self._isolated_connections = _list_tree_connections(pids)
+        return ISOLATED if (source_port, self._port) in self._isolated_connections else CONNECTED
 
 
 def _isolate_open_connections(proxies: Iterable[Proxy], pids: list[int]) -> None:
@@ -100,7 +117,7 @@ def _isolate_open_connections(proxies: Iterable[Proxy], pids: list[int]) -> None
 
 
 def _list_tree_connections(pids: list[int]) -> set[tuple[int, int]]:
-    return list_connections(process for pid in pids for process in list_process_tree(pid))
+    return list_connections(list_process_tree(*pids))
 
 
 def _parse_port(address: str) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -22,13 +23,16 @@ def find_process(pid: int) -> psutil.Process:
         raise ValueError(f"process {pid} is not running") from None
 
 
-def list_process_tree(pid: int) -> list[psutil.Process]:
-    """Return a process and its descendants, or nothing if it has exited."""
-    try:
-        root = psutil.Process(pid)
-        return [root, *root.children(recursive=True)]
-    except psutil.NoSuchProcess:
-        return []
+def list_process_tree(*pids: int) -> list[psutil.Process]:
+    """Return the processes that still run, and their descendants. It reads the host's processes only once."""
+    tree: list[psutil.Process] = []
+    children_by_pid = defaultdict[int, list[psutil.Process]](list)
+    for process in psutil.process_iter() if pids else ():
+        with suppress(psutil.Error):
+            (tree if process.pid in pids else children_by_pid[process.ppid()]).append(process)
+    for process in tree:
+        tree.extend(children_by_pid.pop(process.pid, ()))
+    return tree
 
 
 def list_connections(processes: Iterable[psutil.Process]) -> set[tuple[int, int]]:

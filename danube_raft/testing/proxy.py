@@ -31,7 +31,7 @@ BOTH = (TO_TARGET, FROM_TARGET)
 CHUNK_BYTES = 1 << 16
 MAX_QUEUE_CHUNKS = 64
 """The buffer of one direction while it is delayed or black-holed. When it is full, the proxy stops reading."""
-CALL_WAIT_S = 10.0
+CALL_WAIT_S = 60.0
 
 GateStates = dict[str, tuple[bool, float]]
 """By direction: whether the gate is closed, and its delay in seconds."""
@@ -109,6 +109,8 @@ class Proxy:
         self._target = target
         self._resolve_source = resolve_source or (lambda _port: "")
         self._resolution_lock = asyncio.Lock()
+        self.accepted_count = 0
+        """The number of connections so far. `resolve_source` is called once for each, in this order."""
         self._links: dict[Hashable, Link] = {}
         self._stalled_flows: set[tuple[Connection, str]] = set()
         """Pairs of a connection and a direction."""
@@ -259,6 +261,7 @@ class Proxy:
     async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         port = writer.get_extra_info("peername")[1]
         connection = None
+        self.accepted_count += 1
         try:
             async with self._resolution_lock:
                 # Finding a port's owner reads much of /proc, so do it outside the forwarding thread.
