@@ -2,8 +2,8 @@
 //!
 //! A connection is opened on first use, and leaves the pool when it is closed, may be dead, is mute or has a replaced
 //! access key (see `connection`). Leaving the pool does not close it, because its requests and watches may still get
-//! responses. A write on the next connection could overtake the writes on the old one, so the pool resets the endpoint's
-//! write order when it retires or replaces a main connection.
+//! responses. A write on the next connection could overtake the writes on the old one, so the pool resets the
+//! endpoint's write order when it retires or replaces a main connection.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};

@@ -1,8 +1,8 @@
 //! Distributed locks. Each waiter has a lease and a key under the lock's name, and the oldest key holds the lock.
 //!
 //! A waiter runs on the client's I/O thread. It keeps its queue position for as long as its lease lives, and queues
-//! again with a new lease otherwise, unless the lease is the application's (see `lock_key`). The holder watches its key,
-//! because an operator can delete the key.
+//! again with a new lease otherwise, unless the lease is the application's (see `lock_key`). The holder watches its
+//! key, because an operator can delete the key.
 
 use std::fmt;
 use std::future::{Future, IntoFuture};

@@ -3,7 +3,8 @@
 //! A lock's own lease takes the key with it. The application's lease outlives the lock, so the key is removed on its
 //! own. All locks with one name and lease have the same key, and three rules keep them apart:
 //!
-//! - They take turns. A turn starts before the first `lock` request, and ends when the key is gone or the lease is lost.
+//! - They take turns. A turn starts before the first `lock` request, and ends when the key is gone or the lease is
+//!   lost.
 //! - The delete names the key's fencing token, so a delayed one cannot remove the key of a later turn.
 //! - The nodes reject a delayed `lock` request only if the key was deleted after it was sent. If a request has had no
 //!   response, the key is therefore created first, and then deleted.
