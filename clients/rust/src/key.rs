@@ -103,8 +103,7 @@ impl Keyring {
     /// Reads the key file again, which may block. The keys stay as they are if it is missing or malformed.
     pub fn reload(&self) {
         let path = lock_mutex(&self.state).0.path.clone();
-        // A second read of a pipe would block.
-        if let Some(Ok(new_keys)) = path.as_deref().filter(|path| path.is_file()).map(read_key_file) {
+        if let Some(Ok(new_keys)) = path.as_deref().map(read_key_file) {
             let (keys, next_key_by_endpoint) = &mut *lock_mutex(&self.state);
             next_key_by_endpoint.retain(|_, key| new_keys.access_keys.contains(key));
             *keys = new_keys;
