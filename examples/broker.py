@@ -32,7 +32,10 @@ from operator import add
 
 from danube_raft import AsyncLease, AsyncLock, AsyncMetadataStore, AsyncMirror, Key, errors, when
 
-LEASE_S, REPORT_S, CURSOR_S, OFFLOAD_S = 32.0, 30.0, 10.0, 5.0
+LEASE_S = 32.0
+REPORT_S = 30.0
+CURSOR_S = 10.0
+OFFLOAD_S = 5.0
 TIMEOUT_MS = 30_000
 REPORT_BYTES = 200_000
 CURSOR_GROUPS = 100
@@ -45,7 +48,9 @@ class Broker:
     """One broker, for the lifetime of its registration."""
 
     def __init__(self, name: str, store: AsyncMetadataStore, speed: float) -> None:
-        self.name, self.store, self.speed = name, store, speed
+        self.name = name
+        self.store = store
+        self.speed = speed
         self.election = store.election("/leader")
         self.ttl_ms = round(LEASE_S / speed * 1_000)
 

@@ -10,7 +10,7 @@ const END_TEXTS = {expiry: "This key has expired.", revocation: "The lease of th
 
 export const revisionOf = keyInfo => keyInfo.record?.mod_revision ?? 0;
 export const hasEndedWithLease = cause => cause in END_TEXTS;
-// `cause` is that of the delete's audit record, if there is one.
+// `cause` comes from the delete's audit record, if there is one.
 export const describeEnd = cause =>
   END_TEXTS[cause] ?? (cause ? "Another client has deleted this key." : "This key no longer exists.");
 
@@ -48,7 +48,7 @@ export const conflictNote = ({record}) =>
       "Copy your edits, then reload.",
   );
 
-// Compares a write that has had no answer with the current key. `value` is null for a delete. Returns null if the key
+// Compares a write whose response was lost with the current key. `value` is null for a delete. Returns null if the key
 // is as the write would have left it, or else a note.
 export function checkWrite({revision, value}, keyInfo) {
   const {record} = keyInfo;
