@@ -117,7 +117,7 @@ class Proxy:
         self._default_fault = (False, dict.fromkeys(BOTH, (False, 0.0)))
         listener = socket.create_server(("127.0.0.1", port))
         self._address = listener.getsockname()
-        self._server: asyncio.Server | None = None
+        self._listener: socket.socket | None = None
         self.endpoint = f"127.0.0.1:{self._address[1]}"
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name=f"proxy of {target}", daemon=True)
@@ -153,7 +153,7 @@ class Proxy:
 
     def listen(self) -> None:
         """Accept connections again."""
-        if self._server is None:
+        if self._listener is None:
             self._call(self._listen(socket.create_server(self._address)))
 
     def reassign(self, source: Hashable, is_selected: Callable[[int], bool]) -> None:
@@ -207,13 +207,25 @@ class Proxy:
         asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(CALL_WAIT_S)
 
     async def _listen(self, listener: socket.socket) -> None:
-        self._server = await asyncio.start_server(self._handle_connection, sock=listener)
+        # An `asyncio.Server` would leak the connections that it has accepted just before it closes.
+        self._listener = listener
+        listener.setblocking(False)
+        self._loop.add_reader(listener, self._accept, listener)
 
     async def _stop_listening(self) -> None:
-        if self._server is not None:
-            _shut_down(self._server.sockets[0])
-            self._server.close()
-            self._server = None
+        if self._listener is not None:
+            self._loop.remove_reader(self._listener)
+            _close(self._listener)
+            self._listener = None
+
+    def _accept(self, listener: socket.socket) -> None:
+        with contextlib.suppress(BlockingIOError, ConnectionAbortedError):
+            accepted, (_, port) = listener.accept()
+            self.accepted_count += 1
+            # The task may be cancelled before it starts.
+            self._loop.create_task(self._handle_connection(accepted, port)).add_done_callback(
+                lambda _: _close(accepted)
+            )
 
     def _select_links(self, source: Hashable) -> list[Link]:
         if source is None:
@@ -258,10 +270,9 @@ class Proxy:
                 if is_selected(connection.source_port):
                     connection.move_to(self._link(source))
 
-    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        port = writer.get_extra_info("peername")[1]
+    async def _handle_connection(self, accepted: socket.socket, port: int) -> None:
+        reader, writer = await asyncio.open_connection(sock=accepted)
         connection = None
-        self.accepted_count += 1
         try:
             async with self._resolution_lock:
                 # Finding a port's owner reads much of /proc, so do it outside the forwarding thread.
@@ -269,9 +280,6 @@ class Proxy:
                 connection = Connection(port, self._link(source))
             if not connection.link.cut:
                 await self._serve(reader, writer, connection)
-        except asyncio.CancelledError:
-            # The link was cut, or the proxy is closing. asyncio streams would log a cancelled task as an error.
-            pass
         finally:
             if connection is not None:
                 connection.link.connections.discard(connection)
@@ -323,6 +331,11 @@ class Proxy:
 def _abort(writer: asyncio.StreamWriter) -> None:
     _shut_down(writer.get_extra_info("socket"))
     writer.transport.abort()
+
+
+def _close(own_socket: socket.socket) -> None:
+    _shut_down(own_socket)
+    own_socket.close()
 
 
 def _shut_down(transport_socket: socket.socket) -> None:

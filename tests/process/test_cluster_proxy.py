@@ -3,6 +3,7 @@
 An ineffective fault would let every test that relies on it pass vacuously, so each fault is verified from both ends.
 """
 
+import gc
 import itertools
 import socket
 import threading
@@ -167,3 +168,21 @@ def test_proxy_forwards_while_a_test_moves_the_clock_back(echo, monkeypatch):
     with Proxy(echo.endpoint) as proxy, connect(proxy) as connection, monkeypatch.context() as patch:
         patch.setattr(time, "monotonic", readings_s.__next__)
         assert round_trip(connection, b"x") == b"x"
+
+
+@pytest.mark.parametrize("end", [Proxy.close, Proxy.stop_listening])
+def test_proxy_leaks_no_connection_that_arrives_as_its_port_closes(echo, end, monkeypatch):
+    """The proxy's thread accepts the connection in the same iteration in which it gets the order to stop."""
+    with Proxy(echo.endpoint) as proxy, socket.socket() as connection:
+        connection.settimeout(5)
+        schedule = proxy._loop.call_soon_threadsafe
+
+        def connect_and_schedule(*arguments, **options):
+            monkeypatch.undo()
+            schedule(lambda: (connection.connect(proxy._address), schedule(*arguments, **options)))
+
+        monkeypatch.setattr(proxy._loop, "call_soon_threadsafe", connect_and_schedule)
+        end(proxy)
+        proxy.close()
+        assert is_closed(connection)
+    gc.collect()
