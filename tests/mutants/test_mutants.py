@@ -212,6 +212,7 @@ def test_failure_of_unchanged_product_makes_runner_exit_with_2(checkout, catcher
     result = run_command(checkout, "equivalent")
     assert result.returncode == 2
     assert f"the unchanged product: FAILS {catcher}" in result.stdout
+    assert "AssertionError" in result.stdout
 
 
 @pytest.mark.slow

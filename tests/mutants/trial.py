@@ -247,10 +247,12 @@ def _run_unit_tests(mutant, tests, copy_dir, children, *, may_skip):
         return None
     reject_if_stale(mutant, output)
     started_tests = re.findall(r"^(tests/\S+::\w+(?:\[.*?\](?= |$))?)", output, re.MULTILINE)
+    # A failure of the unchanged product may not recur, so its output is the only evidence.
+    evidence = f":\n{output[-4_000:]}" if mutant is UNCHANGED else ""
     if started_tests and (exit_code is None or "+++ Timeout +++" in output):
-        return Failure(started_tests[-1], ", which timed out", has_timed_out=True)
+        return Failure(started_tests[-1], f", which timed out{evidence}", has_timed_out=True)
     if failure_match := re.search(r"^(\S+::.*?) (?:FAILED|ERROR)\b", output, re.MULTILINE):
-        return Failure(failure_match[1])
+        return Failure(failure_match[1], evidence)
     if started_tests and _has_crashed(exit_code):
         return Failure(started_tests[-1], f", killed by {signal.Signals(-exit_code).name}")
     raise BadMutant(f"{mutant.name}: its tests cannot be run (pytest's exit code {exit_code}):\n{output[-2_000:]}")
