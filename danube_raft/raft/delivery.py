@@ -14,7 +14,8 @@ then lack entries that it had applied, like any follower that lags. Three rules 
    follows a snapshot, and a commit index is stored after the entries that it covers.
 3. An entry stays in memory until it is durable (`log.py`). Flow control limits how many there are (`progress.py`).
 
-"Apply before the local fsync" in docs/concepts/design.md lists what depends on these rules.
+A node's memory can thus be ahead of its disk. `node recover` reads one disk, which may lack writes that its node has
+acknowledged. A node that still runs, even on a full disk or without its files, includes them in a snapshot from memory.
 """
 
 from __future__ import annotations

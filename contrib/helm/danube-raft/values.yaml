@@ -43,7 +43,7 @@ podAnnotations: {} # Both are only for the nodes.
 podLabels: {}
 podSecurityContext: # Also for the rollout Job. To remove a field, set it to "". Helm 4 ignores a parent chart's null.
   runAsNonRoot: true
-  runAsUser: 1000
+  runAsUser: 1000 # OpenShift assigns the IDs, so remove this field, runAsGroup and fsGroup there.
   runAsGroup: 1000
   fsGroup: 1000
   fsGroupChangePolicy: OnRootMismatch

@@ -17,6 +17,7 @@ from danube_raft.etcd.api.flow import large_read_queue, large_reads
 from danube_raft.etcd.api.watches import shares, stream
 from danube_raft.etcd.grpc import limits as grpc_limits
 from danube_raft.kv import limits as kv_limits
+from danube_raft.kv.lock_index import MAX_KEYS_PER_QUEUE
 from danube_raft.node.consensus.membership.etcd_member_requests import MAX_RESERVATIONS
 from danube_raft.node.consensus.membership.member_changes import MAX_JOINING_NODES
 from danube_raft.node.kv_server.clients.queues import QueueLimit
@@ -40,6 +41,7 @@ VALUES = {
     "Atomic prefix delete": [CONFIG.delete_max_keys],
     "Revision, counter, native TTL in milliseconds": [limits.MAX_INTEGER],
     "Keys under the name of a native lock": [kv_limits.MAX_KEYS_PER_LOCK],
+    "Indexed keys under the name of any lock": [MAX_KEYS_PER_QUEUE],
     "IDs in one allocation from a counter": [limits.MAX_IDS_PER_ALLOCATION],
     "ID to which one request advances a counter": [limits.MAX_ADVANCED_ID],
     # Requests and transactions
