@@ -297,7 +297,7 @@ def _read_snapshot(
             "Remove them in etcd and take another snapshot, or use --skip-unsupported" + removal_hint(state)
         )
     if bump_revision and not state.cluster_id:
-        print_line(
+        warn(
             "the revision jumps ahead and the key history is dropped. For a planned move from a stopped etcd, "
             "`--bump-revision 0` keeps both"
         )

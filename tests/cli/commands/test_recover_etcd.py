@@ -31,7 +31,7 @@ def test_snapshot_status_summarizes_etcd_file(run, tmp_path):
 @pytest.mark.parametrize("options", ["", "--bump-revision", "--bump-revision --skip-unsupported", "--bump-revision 1"])
 def test_recover_jumps_past_etcd_revisions_by_default(recover, tmp_path, options):
     result = recover(extract_real_file(tmp_path), *options.split())
-    assert (result.code, "`--bump-revision 0` keeps both" in result.out) == (0, True)
+    assert (result.code, "`--bump-revision 0` keeps both" in result.err) == (0, True)
     history = load_recovered_state(tmp_path).history
     assert history.compaction_revision == history.revision == JUMP.revision_floor
 
