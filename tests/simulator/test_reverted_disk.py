@@ -28,6 +28,10 @@ def simulate_seeds(seeds):
 def test_disk_rollback_never_merges_diverged_raft_logs():
     """`test_simulation.py` runs a short series, because every third seed also reverts a disk."""
     effects = simulate_seeds(SEEDS)
+    # A conflict after a purge is rare, and any change of timing moves it to other seeds.
+    for seed in range(SEEDS.stop, 200):
+        if not all(effects[name] for name in EFFECTS):
+            effects += simulate_seeds([seed])
     assert [name for name in EFFECTS if not effects[name]] == []
 
 
