@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import NamedTuple
 
+from danube_raft.etcd.grpc.call import TOO_MANY_REQUESTS
 from tests.benchmarks.heavy_user.cases import USER, Case, Context
 from tests.benchmarks.heavy_user.cluster import Data, Nodes, Users, create_users
 from tests.benchmarks.heavy_user.connections import GrpcConnection, NativeConnection
@@ -17,8 +18,8 @@ from tests.benchmarks.heavy_user.requests import NO_RESPONSE, OK, grpc, native
 REMOVAL = "removal"
 OVERLOAD_ERRORS = frozenset(
     ("Overloaded", "Timeout", "Uncertain", "RESOURCE_EXHAUSTED", "DEADLINE_EXCEEDED", "UNAVAILABLE", NO_RESPONSE)
-)
-"""The errors that a legal request of the heavy user may get."""
+) | {TOO_MANY_REQUESTS}
+"""The errors that a legal request of the heavy user may get. A rejected etcd watch has a text instead of a status."""
 
 
 class Plan(NamedTuple):

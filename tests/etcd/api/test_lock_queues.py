@@ -152,7 +152,9 @@ def test_lock_passes_in_fifo_order_among_service_calls_and_plain_keys(seed, max_
     rng, contenders = random.Random(seed), Contenders("Lock", 60)
     queue, expected_holders = {}, []
     """By key, in queue order: the lease of a call that has not returned yet, or None."""
-    for step in range(250):
+    for step in range(1_000):
+        if step >= 250 and len(expected_holders) > 10:
+            break
         lease = rng.choice(contenders.leases)
         key = locks.waiter_key(NAME, lease)
         choice = rng.random() * (0.6 if step < 40 else 1)
