@@ -43,9 +43,9 @@ SCRIPTS = {
         (7, ""),
         SILENCE,
     ],
-    "/fleet/private/0/": [(0, (), None, 1), (2, ""), (0, (), 2, False), (13, ""), (0, (), None, 2), SILENCE],
+    "/fleet/private/0/": [(0, (), None, 1), (13, ""), (0, (), 2, False, 10), SILENCE],
 }
-"""The status and result for each request of a broker's three clients. The last client meets a node of 0.8.0."""
+"""The status and result for each request of a broker's three clients."""
 SMALL_READ_PREFIX = ""
 """A client whose script has ended meets only silence. After some seconds, it seeks a healthy node with a small read."""
 

@@ -4,7 +4,6 @@ package main
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net"
@@ -29,18 +28,18 @@ const (
 	firstCheckMs      = 50
 	checkIntervalMs   = 1_000
 	retryTime         = 30 * time.Second
+	linearizable      = "linearizable"
 )
 
 // The statuses.
 const (
-	invalidArgument = 2
-	noLeader        = 12
-	overloaded      = 13
-	timeout         = 14
-	uncertain       = 100
-	disconnected    = 148
-	silent          = 149
-	fatal           = 150
+	noLeader     = 12
+	overloaded   = 13
+	timeout      = 14
+	uncertain    = 100
+	disconnected = 148
+	silent       = 149
+	fatal        = 150
 )
 
 type client struct {
@@ -49,7 +48,6 @@ type client struct {
 	idleSockets          map[string]*socket
 	id, serial, spreadMs int64
 	seen                 []int64
-	isNodeOld            bool
 }
 
 type statusError int64
@@ -79,7 +77,7 @@ func integer(value any) int64 {
 	return value.(int64)
 }
 
-func (c *client) call(op string, waitMs int64, consistency any, arguments ...any) ([]any, error) {
+func (c *client) call(op string, waitMs int64, consistency string, arguments ...any) ([]any, error) {
 	c.serial++
 	spreadMs := int64(0)
 	deadline := time.Now().Add(retryTime)
@@ -154,11 +152,10 @@ func (c *client) call(op string, waitMs int64, consistency any, arguments ...any
 
 func (c *client) moveToNext() {
 	c.endpoints = slices.Concat(c.endpoints[1:], c.endpoints[:1])
-	c.isNodeOld = false
 }
 
 func (c *client) moveToHealthyNode(deadline time.Time, limitMs, spreadMs int64) bool {
-	header := []any{1, "range", c.serial, attemptMs, "linearizable", nil, nil, nil, nil}
+	header := []any{1, "range", c.serial, attemptMs, linearizable, nil, nil, nil, nil}
 	smallRead := append(header, "", nil, nil, nil, false, false, false, "", "")
 	for range c.endpoints {
 		remainingMs := time.Until(deadline).Milliseconds()
@@ -191,7 +188,6 @@ func (c *client) takeSocket(endpoint string) *socket {
 		}
 		s.close()
 	}
-	c.isNodeOld = false
 	return connect(c.source, endpoint)
 }
 
@@ -263,8 +259,8 @@ func (c *client) decode(response []byte) (int64, []any) {
 
 // read returns the records under a prefix, and their revision.
 func (c *client) read(prefix string) (records []any, revision any, err error) {
-	for arguments := []any{prefix}; ; {
-		result, err := c.call("range", 0, nil, arguments...)
+	for arguments, consistency := []any{prefix}, linearizable; ; consistency = "session" {
+		result, err := c.call("range", 0, consistency, arguments...)
 		if err != nil {
 			return nil, nil, err
 		}
@@ -290,21 +286,10 @@ func (c *client) watch(prefix string, revision any, observe func(record any)) er
 }
 
 func (c *client) poll(prefix string, revision any) ([]any, error) {
-	if !c.isNodeOld {
-		waitMs := min(pollMs+c.spreadMs, maxPollMs)
-		result, err := c.call("watch_poll", waitMs, nil, prefix, revision, waitMs, false, false, true, true, false, true)
-		if err == nil {
-			c.spreadMs = integer(result[3])
-			return result, nil
-		}
-		if !errors.Is(err, statusError(invalidArgument)) {
-			return nil, err
-		}
-		c.isNodeOld = true
-	}
-	result, err := c.call("watch_poll", pollMs, nil, prefix, revision, pollMs)
-	if err == nil && len(result[0].([]any)) == 0 {
-		_, err = c.call("range", 0, "linearizable", prefix, 1)
+	waitMs := min(pollMs+c.spreadMs, maxPollMs)
+	result, err := c.call("watch_poll", waitMs, linearizable, prefix, revision, waitMs, false, false, true, true, false, true)
+	if err == nil {
+		c.spreadMs = integer(result[3])
 	}
 	return result, err
 }

@@ -59,9 +59,9 @@ func (b *broker) connect() *client {
 
 func (b *broker) stayRegistered(ttl time.Duration) {
 	for c := b.connect(); ; {
-		grant, err := c.call("lease_grant", 0, nil, ttl.Milliseconds())
+		grant, err := c.call("lease_grant", 0, linearizable, ttl.Milliseconds())
 		if err == nil {
-			_, err = c.call("put", 0, nil, membersPrefix+strconv.Itoa(b.number), bytes.Repeat([]byte("1"), 100), false, grant[0])
+			_, err = c.call("put", 0, linearizable, membersPrefix+strconv.Itoa(b.number), bytes.Repeat([]byte("1"), 100), false, grant[0])
 		}
 		if !hasFailed(err) {
 			counts.registered.Add(1)
@@ -78,9 +78,9 @@ func (b *broker) renewUntilLost(c *client, leases []any, ttl time.Duration) {
 		time.Sleep(time.Until(sentAt.Add(ttl / 3)))
 		sentAt = time.Now()
 		isConfirmation := b.isConfirming.Load()
-		result, err := c.call("lease_keep_alive", waitMs, nil, leases)
+		result, err := c.call("lease_keep_alive", waitMs, linearizable, leases)
 		for hasFailed(err) {
-			result, err = c.call("lease_keep_alive", waitMs, nil, leases)
+			result, err = c.call("lease_keep_alive", waitMs, linearizable, leases)
 		}
 		if integer(result[0].([]any)[0]) == 0 {
 			return
