@@ -287,7 +287,8 @@ func (c *client) watch(prefix string, revision any, observe func(record any)) er
 
 func (c *client) poll(prefix string, revision any) ([]any, error) {
 	waitMs := min(pollMs+c.spreadMs, maxPollMs)
-	result, err := c.call("watch_poll", waitMs, linearizable, prefix, revision, waitMs, false, false, true, true, false, true)
+	arguments := []any{prefix, revision, waitMs, false, false, true, true, false, true}
+	result, err := c.call("watch_poll", waitMs, linearizable, arguments...)
 	if err == nil {
 		c.spreadMs = integer(result[3])
 	}

@@ -61,7 +61,8 @@ func (b *broker) stayRegistered(ttl time.Duration) {
 	for c := b.connect(); ; {
 		grant, err := c.call("lease_grant", 0, linearizable, ttl.Milliseconds())
 		if err == nil {
-			_, err = c.call("put", 0, linearizable, membersPrefix+strconv.Itoa(b.number), bytes.Repeat([]byte("1"), 100), false, grant[0])
+			key := membersPrefix + strconv.Itoa(b.number)
+			_, err = c.call("put", 0, linearizable, key, bytes.Repeat([]byte("1"), 100), false, grant[0])
 		}
 		if !hasFailed(err) {
 			counts.registered.Add(1)
