@@ -32,6 +32,18 @@ def find_hub() -> Any:
     return None if get_hub is None else get_hub()
 
 
+def find_application_hub() -> Any:
+    """Return the caller's hub or, in a thread pool, the hub that owns the pool. An idle worker does not run its hub."""
+    hub = sys.modules["gevent"].get_hub()
+    ancestor = hub.parent
+    while ancestor is not None:
+        if type(ancestor).__module__ == "gevent.threadpool" and hasattr(ancestor, "_hub"):
+            hub = ancestor._hub  # noqa: SLF001 -- gevent has no public link from a worker to its pool
+            ancestor = hub
+        ancestor = ancestor.parent
+    return hub
+
+
 def is_in_hub() -> bool:
     """Whether the caller is gevent's hub, which runs signal handlers and finalizers, and cannot yield."""
     hub = find_hub()

@@ -28,22 +28,11 @@ from danube_raft.client.core.callback import CallbackTimer
 from danube_raft.client.runtime.greenlet_wait import GreenletInbox
 from danube_raft.client.runtime.poller import Inbox, new_native_inbox
 from danube_raft.errors import Rejected
+from danube_raft.greenlets import find_application_hub
 
 MAX_PENDING_CALLBACKS = 1_024
 CALLS_PER_HUB_YIELD = 64
 """A steady stream of changes must not starve the other greenlets."""
-
-
-def _find_application_hub() -> Any:
-    """Return the caller's hub or, in a thread pool, the hub that owns the pool. An idle worker does not run its hub."""
-    hub = gevent.get_hub()
-    ancestor = hub.parent
-    while ancestor is not None:
-        if type(ancestor).__module__ == "gevent.threadpool" and hasattr(ancestor, "_hub"):
-            hub = ancestor._hub  # noqa: SLF001 -- gevent has no public link from a worker to its pool
-            ancestor = hub
-        ancestor = ancestor.parent
-    return hub
 
 
 class GreenletCallbacks(CallbackTimer):
@@ -57,7 +46,7 @@ class GreenletCallbacks(CallbackTimer):
         self._finished_count = 0
         self.greenlet: object = None
         """The greenlet that runs the calls, once it has started."""
-        _find_application_hub().loop.run_callback_threadsafe(gevent.spawn, self._run_calls, os.getpid())
+        find_application_hub().loop.run_callback_threadsafe(gevent.spawn, self._run_calls, os.getpid())
 
     @property
     def has_pending_calls(self) -> bool:

@@ -24,7 +24,7 @@ from itertools import starmap
 from typing import Any, TypeVar
 
 from danube_raft.client.runtime.poller import Inbox, has_greenlets, new_inbox
-from danube_raft.greenlets import destroy_hub, is_in_hub, is_patched
+from danube_raft.greenlets import destroy_hub, find_application_hub, is_in_hub, is_patched
 
 T = TypeVar("T")
 
@@ -136,8 +136,13 @@ class ThreadFinalizer:
 
     def __init__(self, target: object, function: Callable[[], object]) -> None:
         self._function = function
-        if not sys.is_finalizing():
-            _finalizers[self] = weakref.ref(target, prepare_cleanup(self._finalize))
+        if sys.is_finalizing():
+            return
+        trigger = prepare_cleanup(self._finalize)
+        if is_patched("_thread"):
+            # The trigger spawns a greenlet, which may never run in the thread that happens to collect the garbage.
+            trigger = partial(find_application_hub().loop.run_callback_threadsafe, trigger)
+        _finalizers[self] = weakref.ref(target, trigger)
 
     @property
     def is_pending(self) -> bool:

@@ -220,3 +220,32 @@ store.close()
 def test_mirror_opens_after_first_use_in_thread_pool(danube_node):
     process = run_command(sys.executable, "-c", PATCH_LINE + IMPORT_LINE + THREAD_POOL_SCRIPT, danube_node.endpoint)
     assert (process.returncode, process.stdout, process.stderr) == (0, "0 1\n", "")
+
+
+FINALIZER_SCRIPT = """
+import gc
+import gevent, gevent.event
+from danube_raft.client.runtime.shield import ThreadFinalizer
+
+class Handle:
+    pass
+
+def drop_handle(has_closed):
+    handle = Handle()
+    handle.cycle = handle
+    ThreadFinalizer(handle, has_closed.set)
+
+gc.disable()
+pool = gevent.get_hub().threadpool
+for drop in drop_handle, lambda has_closed: pool.apply(drop_handle, (has_closed,)):
+    drop(has_closed := gevent.event.Event())
+    pool.apply(gc.collect)
+    print(has_closed.wait(20))
+"""
+
+
+@pytest.mark.process
+def test_dropped_handle_closes_if_another_thread_collects_it():
+    """That thread's hub may be idle, as in gevent's resolver, or not yet set up, as in a client's new thread."""
+    process = run_command(sys.executable, "-c", PATCH_LINE + FINALIZER_SCRIPT)
+    assert (process.stdout, process.stderr) == ("True\nTrue\n", "")
