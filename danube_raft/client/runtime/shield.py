@@ -139,9 +139,10 @@ class ThreadFinalizer:
         if sys.is_finalizing():
             return
         trigger = prepare_cleanup(self._finalize)
-        if is_patched("_thread"):
-            # The trigger spawns a greenlet, which may never run in the thread that happens to collect the garbage.
-            trigger = partial(find_application_hub().loop.run_callback_threadsafe, trigger)
+        # The trigger spawns a greenlet, which may never run in the thread that happens to collect the garbage. Only the
+        # main thread's hub is sure to outlive the target.
+        if is_patched("_thread") and (hub := find_application_hub()).main_hub:
+            trigger = partial(hub.loop.run_callback_threadsafe, trigger)
         _finalizers[self] = weakref.ref(target, trigger)
 
     @property

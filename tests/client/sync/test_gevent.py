@@ -241,6 +241,13 @@ for drop in drop_handle, lambda has_closed: pool.apply(drop_handle, (has_closed,
     drop(has_closed := gevent.event.Event())
     pool.apply(gc.collect)
     print(has_closed.wait(20))
+
+# A handle may outlive the native thread that has created it.
+has_closed, has_dropped = gevent.event.Event(), monkey.get_original("queue", "SimpleQueue")()
+monkey.get_original("_thread", "start_new_thread")(lambda: has_dropped.put(drop_handle(has_closed)), ())
+has_dropped.get()
+gc.collect()
+print(has_closed.wait(20))
 """
 
 
@@ -248,4 +255,4 @@ for drop in drop_handle, lambda has_closed: pool.apply(drop_handle, (has_closed,
 def test_dropped_handle_closes_if_another_thread_collects_it():
     """That thread's hub may be idle, as in gevent's resolver, or not yet set up, as in a client's new thread."""
     process = run_command(sys.executable, "-c", PATCH_LINE + FINALIZER_SCRIPT)
-    assert (process.stdout, process.stderr) == ("True\nTrue\n", "")
+    assert (process.stdout, process.stderr) == ("True\nTrue\nTrue\n", "")
