@@ -160,6 +160,7 @@ def test_changed_requirements_update_venv_in_place(checkout):
 
 @pytest.mark.parametrize("step", ["DURING_VENV", "DURING_PIP"])
 @pytest.mark.parametrize("fault", ["exit 1", "kill -KILL 0"])
+@pytest.mark.slow
 def test_failed_installation_restarts_with_newly_chosen_python(checkout, step, fault):
     messages = checkout.prepare(succeeds=False, **{step: fault})
     assert ("fix the cause above and run this again" in messages) == (fault == "exit 1")

@@ -68,6 +68,7 @@ def check_prediction(run, store, *command):
 
 
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.slow
 def test_delete_does_what_its_dry_run_predicts(run_live, store, seed):
     rng = random.Random(seed)
     store.set_user("ann")
@@ -86,6 +87,7 @@ def test_dry_run_rejects_an_invalid_delete(run_live, store, arguments):
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow
 def test_import_does_what_its_dry_run_predicts(run_live, store, tmp_path, seed):
     rng = random.Random(seed)
     store.set_user("ann")

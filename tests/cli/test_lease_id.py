@@ -59,6 +59,7 @@ def test_ambiguous_id_names_both_leases(run_live, store):
 
 
 @pytest.mark.parametrize("seed", series(3, long=50))
+@pytest.mark.slow
 def test_revoke_removes_only_the_lease_that_was_meant(run_live, store, seed):
     rng = random.Random(seed)
     digit_strings = [str(rng.randrange(10 ** (length - 1), 8 * 10 ** (length - 1))) for length in (2, 9, 15, 16, 16)]

@@ -273,6 +273,7 @@ def test_write_in_flight_is_uncertain_after_access_key_removal(secure_node, open
             store.get("/a")
 
 
+@pytest.mark.slow
 def test_write_that_may_be_applied_is_not_sent_with_the_new_key(open_store, tmp_path):
     """The nodes would not recognize it as a duplicate."""
     path = write_key_file(tmp_path / "user.key", key_line(OLD_SECRET))

@@ -60,6 +60,7 @@ def test_new_watch_raises_with_pauses_and_recovers(danube_node, open_store, shor
         assert "Too many open files" in message
 
 
+@pytest.mark.slow
 def test_reconnecting_watch_waits_for_descriptors(node, store, shortage, caplog):
     watch = store.watch("/a")
     until(lambda: not watch.changes(10) and watch.connected, "the connection")

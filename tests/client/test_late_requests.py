@@ -55,6 +55,7 @@ def test_write_on_a_dead_connection_is_retried_on_a_new_one(node, open_store, mo
 
 
 @pytest.mark.parametrize("direction", [TO_TARGET, FROM_TARGET])
+@pytest.mark.slow
 def test_short_writes_succeed_again_after_a_proxy_stalls(node, open_store, monkeypatch, direction):
     monkeypatch.setattr(call, "RESPONSE_WAIT_MIN_MS", 0)
     monkeypatch.setattr(call, "RESPONSE_MARGIN_MS", 200)

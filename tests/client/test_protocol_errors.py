@@ -44,6 +44,7 @@ def hold_port(node, greeting, connection_count=8):
     node.open_port()
 
 
+@pytest.mark.slow
 def test_requests_recover(node, open_store, greeting):
     with open_store(node.endpoint, TIMEOUT_MS) as store, ThreadPoolExecutor(1) as pool:
         store.put("/a", 1)

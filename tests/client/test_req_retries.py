@@ -200,6 +200,7 @@ def test_write_that_needs_almost_a_second_succeeds(monkeypatch):
 @pytest.mark.parametrize("latency_s", [1.5, 5])
 @pytest.mark.parametrize("sickness", [None, "down", "frozen", "partitioned"])
 @pytest.mark.parametrize("sick_endpoint", ["a:1", "b:1", "c:1"])
+@pytest.mark.slow
 def test_write_succeeds_on_slow_disks(monkeypatch, status, latency_s, sickness, sick_endpoint):
     def respond(request):
         timeout_s = request[TIMEOUT_MS] / 1_000

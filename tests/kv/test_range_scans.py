@@ -170,6 +170,7 @@ def run_transactions(seed, level, monkeypatch):
 
 
 @pytest.mark.parametrize("level", range(features.RESERVED_KEYS, FEATURE_LEVEL + 1))
+@pytest.mark.slow
 def test_transactions_match_plain_scans(level, monkeypatch):
     monkeypatch.setattr(transaction, "_BATCH_RECORDS", 3)
     monkeypatch.setattr(transaction, "PROGRESS_INTERVAL_KEYS", 7)

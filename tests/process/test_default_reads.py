@@ -12,7 +12,7 @@ from examples.req_client import Client
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import run_command
 
-pytestmark = [pytest.mark.process, pytest.mark.basic]
+pytestmark = pytest.mark.process
 
 ROUNDS = 30
 
@@ -49,6 +49,7 @@ def load_mirror(store, key):
         return mirror[key].raw
 
 
+@pytest.mark.basic
 @pytest.mark.first
 @pytest.mark.parametrize(
     "read",
@@ -68,6 +69,7 @@ def test_follower_shows_write_of_another_client(cluster, read):
             assert read(reader, "/fresh") == b"%d" % number
 
 
+@pytest.mark.basic
 @pytest.mark.first
 def test_follower_shows_write_of_another_client_to_req_sockets(cluster):
     leader, follower = cluster.await_leader(), cluster.follower()

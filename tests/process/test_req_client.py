@@ -69,7 +69,7 @@ def test_writes_and_events_happen_once_across_leader_kill(cluster):
 
 @pytest.mark.parametrize("poll_ms", [1_000, 600_000], ids=["unconfirmed poll", "rejected poll"])
 def test_watch_leaves_partitioned_node(cluster, monkeypatch, poll_ms):
-    monkeypatch.setattr(req_client, "POLL_MS", poll_ms)
+    monkeypatch.setattr(req_client, "POLL_MS", 1_000)
     cluster.await_converged()
     follower = cluster.follower()
     with connect(cluster, follower) as watcher, connect(cluster, cluster.await_leader()) as writer:
@@ -79,12 +79,13 @@ def test_watch_leaves_partitioned_node(cluster, monkeypatch, poll_ms):
             until(lambda: watcher._session.serial > 2, "the second poll")
             writer.call("put", "/partition/a", b"0")
             assert first_change.result(TIMEOUT_S) == (PUT, "/partition/a", b"0")
+        monkeypatch.setattr(req_client, "POLL_MS", poll_ms)
         cluster.isolate(follower)
         try:
             writer.call("put", "/partition/a", b"1")
             started_at = time.monotonic()
             assert next(changes) == (PUT, "/partition/a", b"1")
-            assert time.monotonic() - started_at < 30, "a poll lasts 60 s"
+            assert time.monotonic() - started_at < 30, "the longest poll lasts 30 s"
         finally:
             cluster.heal()
 

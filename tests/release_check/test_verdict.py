@@ -101,6 +101,7 @@ def draw_mishaps(rng, probability):
 
 
 @pytest.mark.parametrize(("probability", "min_caught_count"), [(0.6, 700), (0.8, 920), (1, 1_000)])
+@pytest.mark.slow
 def test_mishap_in_some_rounds_of_only_the_checkout_fails(probability, min_caught_count):
     assert count_failed_cases(lambda: 0, draw_mishaps(random.Random(0), probability), 1_000) >= min_caught_count
 

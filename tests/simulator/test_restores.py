@@ -73,6 +73,7 @@ def test_node_that_starts_as_another_decides_does_not_serve_too(seed, delay_ms):
 
 @pytest.mark.parametrize("seed", series([*range(8), 2047, 2144, 2293], long=400))
 @pytest.mark.parametrize("has_refusals", [False, True], ids=["silent", "refusing"])
+@pytest.mark.slow
 def test_at_most_one_recovery_goes_on_after_partitions_and_crashes(seed, has_refusals):
     world, hosts = restore_all(seed, has_refusals=has_refusals)
     rng = world.random

@@ -67,6 +67,7 @@ def test_hung_disk_restarts_no_node(victims, disk_wait_state):
 
 
 @pytest.mark.parametrize(("process_name", "is_disk_hung"), [*((name, False) for name in PROCESSES), (KV, True)])
+@pytest.mark.slow
 def test_paused_process_is_killed_after_its_timeout(process_name, is_disk_hung):
     cluster = SupervisedCluster(process_name)
     node, timeout_us = cluster.nodes[0], watchdog_timeouts_ms(cluster._config)[process_name] * MS

@@ -621,6 +621,7 @@ def test_peek_finds_the_newest_configuration_in_the_log_or_its_base(store):
 
 
 @pytest.mark.parametrize("purge_interval", [7, 100])
+@pytest.mark.slow
 def test_restarts_do_not_accumulate_files(path, purge_interval):
     purged_index = 0
     for index in range(1, 41):

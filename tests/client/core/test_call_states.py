@@ -150,6 +150,7 @@ def interrupt_at_line(line_number, function, *args):
     return False
 
 
+@pytest.mark.slow
 def test_interrupt_at_any_line_causes_no_invalid_transition(new_world):
     """The asynchronous store keeps its multiplexer if an interrupt ends a callback of the event loop."""
     for line_number in itertools.count(1):

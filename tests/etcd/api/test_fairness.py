@@ -152,6 +152,7 @@ class Watcher(Connection):
 
 
 @pytest.mark.parametrize("seed", series(8, long=200))
+@pytest.mark.slow
 async def test_light_clients_do_not_wait_for_heavy_queues(monkeypatch, seed):
     rng = random.Random(seed)
     with closing(Ports(monkeypatch)) as ports:

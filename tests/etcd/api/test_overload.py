@@ -222,6 +222,7 @@ def keep_in_flight(port, create_call, end_s):
 @pytest.mark.parametrize("seed", series(1, long=30))
 @pytest.mark.parametrize("connection_count", [1, 30, None])
 @pytest.mark.parametrize("bottleneck", STEPS_BY_BOTTLENECK)
+@pytest.mark.slow
 def test_overload_keeps_rate_of_successes_and_ends_with_its_cause(port, bottleneck, connection_count, seed):
     rng = random.Random(f"{bottleneck} {connection_count} {seed}")
     load, timeout_s = rng.choice((1.3, 2, 5)), rng.choice((3, 5))

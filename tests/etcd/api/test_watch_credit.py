@@ -110,6 +110,7 @@ def take_events_by_watch(call):
 
 
 @pytest.mark.parametrize("seed", series(6, long=200))
+@pytest.mark.slow
 async def test_slow_clients_get_every_event_once_within_the_buffer_limit(seed):
     rng = random.Random(seed)
     calls = open_calls(rng.choice((1, 1, 3)))

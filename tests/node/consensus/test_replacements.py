@@ -152,6 +152,7 @@ def await_voter(cluster, node):
 
 
 @pytest.mark.parametrize("seed", series(4, long=100))
+@pytest.mark.slow
 def test_returning_pods_keep_three_voters(client_addresses, seed):
     rng = random.Random(seed)
     cluster = EtcdMemberCluster()

@@ -37,6 +37,7 @@ def pop_statuses(node, request_id):
 
 @pytest.mark.parametrize("seed", series(2, long=30))
 @pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.slow
 def test_partitioned_node_ends_only_current_polls(role, seed):
     cluster, leader, follower = start_cluster()
     node = leader if role == "leader" else follower
@@ -84,6 +85,7 @@ def test_node_that_has_a_leader_but_applies_nothing_ends_polls(monkeypatch):
 
 
 @pytest.mark.parametrize("seed", series(4, long=100))
+@pytest.mark.slow
 def test_election_ends_no_poll(seed):
     cluster, leader, follower = start_cluster()
     poll_id = start_poll(follower)

@@ -84,6 +84,7 @@ def test_sender_connects_to_the_resolved_address_that_responds(context, names, l
 
 
 @pytest.mark.parametrize("kind", [PeerLinks, QuerySocket, SeedLink])
+@pytest.mark.slow
 def test_sender_reconnects_when_host_name_resolves_to_new_address(context, names, listen, kind):
     """Kubernetes pods behave this way."""
     (port_number,) = free_ports(1)

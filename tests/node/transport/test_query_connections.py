@@ -219,6 +219,7 @@ def start_loop(network, config):
     return handler
 
 
+@pytest.mark.slow
 def test_loop_receives_a_reply_and_then_closes_the_idle_connection(network, monkeypatch):
     monkeypatch.setattr(peer_query, "MIN_SILENCE_TIMEOUT_MS", 3_000)
     port = network.open_port()
