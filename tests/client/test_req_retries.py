@@ -3,7 +3,9 @@
 import random
 from contextlib import closing
 from itertools import islice
+from socket import gaierror
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -24,6 +26,8 @@ class TimedClient(Client):
 
     def __init__(self, monkeypatch, respond):
         monkeypatch.setattr(req_client, "time", SimpleNamespace(monotonic=lambda: self.now_s, sleep=self.sleep))
+        # The constructor connects to the first endpoint, whose name must not reach a name server.
+        monkeypatch.setattr(req_client, "getaddrinfo", Mock(side_effect=gaierror))
         self.now_s = 0
         super().__init__(["a:1", "b:1", "c:1"])
         self._nodes.attempt = self._attempt
@@ -200,7 +204,6 @@ def test_write_that_needs_almost_a_second_succeeds(monkeypatch):
 @pytest.mark.parametrize("latency_s", [1.5, 5])
 @pytest.mark.parametrize("sickness", [None, "down", "frozen", "partitioned"])
 @pytest.mark.parametrize("sick_endpoint", ["a:1", "b:1", "c:1"])
-@pytest.mark.slow
 def test_write_succeeds_on_slow_disks(monkeypatch, status, latency_s, sickness, sick_endpoint):
     def respond(request):
         timeout_s = request[TIMEOUT_MS] / 1_000
