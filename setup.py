@@ -11,8 +11,8 @@ from setuptools import find_packages, setup
 from setuptools.command.build import build
 
 HERE = Path(__file__).parent
-NEXT = "0.12.0"
-"""The next release. The commit tagged v0.12.0 is that release; increment this number afterwards."""
+NEXT = "0.13.0"
+"""The next release. The commit tagged v0.13.0 is that release; increment this number afterwards."""
 TIME_FORMAT = "%Y%m%d%H%M%S"
 PACKAGE_DIRS = {"danube_raft": "danube_raft", "danube_raft_cli": "cli"}
 

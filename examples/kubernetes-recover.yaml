@@ -20,7 +20,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: recover
-      image: registry.example.com/danube-raft:0.12.0
+      image: registry.example.com/danube-raft:0.13.0
       command: [sleep, infinity]
       securityContext:
         allowPrivilegeEscalation: false

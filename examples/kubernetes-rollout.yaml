@@ -108,7 +108,7 @@ spec:
       terminationGracePeriodSeconds: 1 # as PID 1, Python ignores SIGTERM
       containers:
         - name: rollout
-          image: "registry.example.com/danube-raft:0.12.0"
+          image: "registry.example.com/danube-raft:0.13.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

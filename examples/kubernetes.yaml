@@ -6,8 +6,8 @@
 # "Upgrade on Kubernetes" in docs/operate/upgrade.md.
 #
 # Build and push the image, and set `image:` below to its full name, with a tag that you never reuse:
-#   docker build --file Containerfile --tag registry.example.com/danube-raft:0.12.0 .
-#   docker push registry.example.com/danube-raft:0.12.0
+#   docker build --file Containerfile --tag registry.example.com/danube-raft:0.13.0 .
+#   docker push registry.example.com/danube-raft:0.13.0
 #
 # Create the Secrets with the keys, and with the S3 location of the hourly backups:
 #   danube-raft key new
@@ -88,7 +88,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: node
-          image: "registry.example.com/danube-raft:0.12.0"
+          image: "registry.example.com/danube-raft:0.13.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

@@ -12,7 +12,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 CHART = ROOT / "contrib/helm/danube-raft"
 ALERTS = ROOT / "contrib/prometheus-alerts.yaml"
-REPOSITORY, TAG = "registry.example.com/danube-raft", "0.12.0"
+REPOSITORY, TAG = "registry.example.com/danube-raft", "0.13.0"
 
 CLUSTER_HEADER = f"""\
 # A three-node cluster as a StatefulSet. See "Deploy without Helm" in docs/operate/kubernetes.md.

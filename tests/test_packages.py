@@ -133,8 +133,8 @@ def test_package_version_increases_with_each_git_commit(checkout, wheels):
     later = Version(run(sys.executable, "setup.py", "--version", cwd=checkout).split()[-1])
     assert Version("0.1.0") < built_version < later
     assert later.local == "g" + run("git", "rev-parse", "--short", "HEAD", cwd=checkout).strip()
-    run("git", "tag", "v0.12.0", cwd=checkout)
-    assert run(sys.executable, "setup.py", "--version", cwd=checkout).split()[-1] == "0.12.0"
+    run("git", "tag", "v0.13.0", cwd=checkout)
+    assert run(sys.executable, "setup.py", "--version", cwd=checkout).split()[-1] == "0.13.0"
 
 
 def test_installed_package_runs_outside_the_checkout(installed, tmp_path):

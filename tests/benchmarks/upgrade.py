@@ -1,8 +1,8 @@
 """A rolling upgrade of three nodes from an earlier release to this checkout and back, while clients of both versions
 work.
 
-Finally, the nodes stay on this checkout and the feature level rises. From then on, the earlier release rejects their
-data.
+Finally, the nodes stay on this checkout and the feature level rises, if the earlier release has a lower one. From then
+on, that release rejects their data.
 
 Invariants:
 

@@ -16,7 +16,7 @@ from danube_raft.kv.users import key_of_user
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
 from danube_raft.wire.features import MIN_FEATURE_LEVEL
 from danube_raft.wire.records import LEASE, VALUE
-from tests.support.compatibility.release import load_release
+from tests.support.compatibility.release import RELEASES, load_release
 from tests.support.kv import seeded_log
 from tests.support.kv.kv_driver import Driver, dump
 from tests.support.kv.kv_snapshots import encode_snapshot
@@ -39,7 +39,7 @@ credentials = pytest.mark.parametrize("sender", [ACCESS_KEY, CERTIFICATE], ids=[
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [pytest.param("0.3.0", marks=pytest.mark.nightly), "0.10.0"])
+@pytest.mark.parametrize("version", [pytest.param("0.3.0", marks=pytest.mark.nightly), list(RELEASES)[-1]])
 def test_released_levels_apply_a_log_as_the_release_does(version):
     """The newest release covers every released level."""
     release = load_release(version)

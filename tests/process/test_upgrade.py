@@ -9,7 +9,6 @@ import pytest
 
 from danube_raft import Key, when
 from tests.benchmarks.upgrade import (
-    LATEST_RELEASE,
     await_level,
     check_digests,
     check_downgrade_rejected,
@@ -21,7 +20,13 @@ from tests.benchmarks.upgrade import (
     replace_node,
 )
 from tests.process.release_scripts import DOWNGRADE_REMEDIES, run_script
-from tests.support.compatibility.release import CHECKOUT, OLDEST_AND_NEWEST, load_release
+from tests.support.compatibility.release import (
+    CHECKOUT,
+    LOWER_LEVEL_RELEASE,
+    OLDEST_AND_NEWEST,
+    UPGRADE_SOURCES,
+    load_release,
+)
 from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_cluster import RealCluster
@@ -40,12 +45,13 @@ with MetadataStore(sys.argv[1].split(","), timeout_ms=60_000) as store:
 """
 
 
-def test_nodes_of_both_versions_form_one_cluster(tmp_path, monkeypatch):
+@pytest.mark.parametrize("version", UPGRADE_SOURCES)
+def test_nodes_of_both_versions_form_one_cluster(version, tmp_path, monkeypatch):
     """Each node leads once and serves forwarded requests.
 
     Then the release runs on data that this checkout created.
     """
-    old_release = load_release(LATEST_RELEASE)
+    old_release = load_release(version)
     keys = ClusterKeys(tmp_path / "cluster.key")
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(keys.write_admin(tmp_path / "admin.key")))
     cluster = RealCluster(tmp_path, cluster_key_file=keys.path, delete_max_keys=50, digest_ms=0)
@@ -56,7 +62,7 @@ def test_nodes_of_both_versions_form_one_cluster(tmp_path, monkeypatch):
             for node in cluster.nodes:
                 store.txn(when().then(*(Key(f"/many/{number}").put(number) for number in range(100))))
                 with node.store() as node_store:
-                    assert node_store.delete_prefix("/many/") == 100
+                    assert node_store.delete_prefix("/many/", atomic=False) == 100
                     node_store.put(f"/written/{leader.name}/{node.name}", 1)
         check_digests(cluster)
         for node in cluster.nodes[1:]:
@@ -79,7 +85,7 @@ def purge_log(node):
 
 
 def test_release_rejects_log_and_snapshots_after_the_level_has_risen(tmp_path):
-    old_release = load_release(LATEST_RELEASE)
+    old_release = load_release(LOWER_LEVEL_RELEASE)
     cluster = RealCluster(tmp_path, digest_ms=0, snapshot_tail_entries=10)
     first = cluster.nodes[0]
     first.release = old_release.variables

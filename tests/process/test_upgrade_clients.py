@@ -14,10 +14,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from danube_raft.wire.features import NO_USER_COPIES
 from danube_raft_cli.migrate.import_record import ImportRecord
 from tests.process.release_scripts import COMMAND_LINE, REMEDY, run_script
 from tests.support.compatibility.compatibility_fixtures import FIXTURES_DIR
-from tests.support.compatibility.release import CHECKOUT, RELEASES, load_release
+from tests.support.compatibility.release import CHECKOUT, RELEASES, UPGRADE_SOURCES, load_release
 from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import PROCESSES, RealNode, until
@@ -184,6 +185,11 @@ def check_clients(release, shell, snapshot_status, *pages):
         run_page(page, shell, needs_no_host)
 
 
+def expect_key_count(node_release):
+    """The pattern for the status of the session's snapshot. A lower level also stores a copy of the user's record."""
+    return f"...keys: {5 if node_release.feature_level >= NO_USER_COPIES else 6}..."
+
+
 def code_directories(node):
     """Return the source directories of a node's processes, which print their stacks on SIGUSR1."""
     # One process at a time, because concurrent stack dumps interleave within a line of the shared log.
@@ -193,8 +199,9 @@ def code_directories(node):
     return set(re.findall(r'File "(.*)/danube_raft/', node.log_path.read_text()))
 
 
-def test_clients_of_last_release_work_with_current_node(tmp_path):
-    old_release = load_release(LAST_RELEASE)
+@pytest.mark.parametrize("version", UPGRADE_SOURCES)
+def test_clients_of_last_release_work_with_current_node(version, tmp_path):
+    old_release = load_release(version)
     with shell_and_node(tmp_path, old_release, CHECKOUT) as (shell, node):
         modules = "import danube_raft, danube_raft_cli; print(danube_raft.__path__, danube_raft_cli.__path__)"
         assert shell.run("Python", sys.executable, "-c", modules).count(old_release.variables["PYTHONPATH"]) == 2
@@ -202,13 +209,16 @@ def test_clients_of_last_release_work_with_current_node(tmp_path):
         docs = Path(old_release.variables["PYTHONPATH"]) / "docs"
         # A snapshot file of a higher feature level is the only thing that old clients cannot use.
         rejection = f"error: ...{REMEDY}...\nexit code ..."
-        snapshot_status = rejection if old_release.feature_level < CHECKOUT.feature_level else "...keys: 6..."
+        snapshot_status = (
+            rejection if old_release.feature_level < CHECKOUT.feature_level else expect_key_count(CHECKOUT)
+        )
         check_clients(old_release, shell, snapshot_status, docs / "build/python.md")
         check_req_example(docs.parent / "examples/req_client.py", shell, node)
 
 
-def test_current_clients_work_with_node_of_last_release(tmp_path, warm_cli):
-    old_release = load_release(LAST_RELEASE)
+@pytest.mark.parametrize("version", UPGRADE_SOURCES)
+def test_current_clients_work_with_node_of_last_release(version, tmp_path, warm_cli):
+    old_release = load_release(version)
     with shell_and_node(tmp_path, CHECKOUT, old_release) as (shell, node):
         assert code_directories(node) == {old_release.variables["PYTHONPATH"]}
         for name in PYTHON_GUIDES:
@@ -216,7 +226,7 @@ def test_current_clients_work_with_node_of_last_release(tmp_path, warm_cli):
             for level in range(old_release.feature_level + 1, CHECKOUT.feature_level + 1):
                 text = text.replace(f"```python with feature level {level}", "```python not run: needs a later node")
             (tmp_path / name).write_text(EMBEDDED_NODE_EXAMPLE.sub("", text))
-        check_clients(CHECKOUT, shell, "...keys: 6...", *(tmp_path / name for name in PYTHON_GUIDES))
+        check_clients(CHECKOUT, shell, expect_key_count(old_release), *(tmp_path / name for name in PYTHON_GUIDES))
         check_restore_of_leased_key(shell, node, warm_cli)
         check_req_example(ROOT / "examples/req_client.py", shell, node)
 

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.benchmarks.upgrade import LATEST_RELEASE, hold_level, raise_level, released_cluster, replace_node
-from tests.support.compatibility.release import CHECKOUT, load_release
+from tests.benchmarks.upgrade import hold_level, raise_level, released_cluster, replace_node
+from tests.support.compatibility.release import CHECKOUT, UPGRADE_SOURCES, load_release
 from tests.support.histories.history import TEST_PAUSE_S, History
 from tests.support.histories.history_checks import check_all
 from tests.support.suite.seeds import is_long_run
@@ -14,8 +14,9 @@ from tests.support.suite.seeds import is_long_run
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
 
-def test_history_of_rolling_upgrade_is_linearizable(tmp_path):
-    old_release = load_release(LATEST_RELEASE)
+@pytest.mark.parametrize("version", UPGRADE_SOURCES)
+def test_history_of_rolling_upgrade_is_linearizable(version, tmp_path):
+    old_release = load_release(version)
     steps = []
     with released_cluster(tmp_path, old_release, snapshot_log_bytes=30_000 if is_long_run() else 10_000) as cluster:
         hold_level(cluster, old_release)

@@ -15,7 +15,6 @@ from danube_raft.errors import (
     Uncertain,
 )
 from tests.benchmarks.upgrade import (
-    LATEST_RELEASE,
     await_level,
     check_digests,
     check_downgrade_rejected,
@@ -28,7 +27,7 @@ from tests.benchmarks.upgrade import (
 )
 from tests.process import permission_matrix
 from tests.process.release_scripts import COMMAND_LINE, DOWNGRADE_REMEDIES, REMEDY, run_script
-from tests.support.compatibility.release import CHECKOUT, load_release
+from tests.support.compatibility.release import CHECKOUT, UPGRADE_SOURCES, load_release
 from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.nodes.real_node import START_S, until
 from tests.support.suite.seeds import is_long_run
@@ -94,9 +93,9 @@ CLIENT_VARIABLES = {"UPGRADE_TIME_SCALE": "4", "UPGRADE_PAUSE_S": "0.05" if is_l
 """The cost of the load grows with the duration of the test, and so with the load on the machine."""
 
 
-@pytest.fixture
-def old_release():
-    return load_release(LATEST_RELEASE)
+@pytest.fixture(params=UPGRADE_SOURCES)
+def old_release(request):
+    return load_release(request.param)
 
 
 def check_commands(old_release, directory, stage, number):

@@ -242,11 +242,11 @@ def main(arguments=None, data=FIXTURES_DIR):
         description="Update the compatibility fixture of this version: its messages and public API, and its stored "
         "data if a file format or the feature level has changed.",
     )
-    parser.add_argument("release", help="version number of the upcoming release, such as 0.12.0")
+    parser.add_argument("release", help="version number of the upcoming release, such as 0.13.0")
     parser.add_argument("--freeze", action="store_true", help=f"record everything, and add it to {CHECKSUMS}")
     options = parser.parse_args(arguments)
     if not re.fullmatch(r"[0-9]+\.[0-9]+\.[0-9]+", options.release):
-        parser.error(f"{options.release!r} is not a version number such as 0.12.0")
+        parser.error(f"{options.release!r} is not a version number such as 0.13.0")
     if options.release in released_versions(data):
         parser.error(f"{options.release} is released, so its fixture must not change: specify the next release")
     try:

@@ -45,6 +45,7 @@ RELEASES = {
     "0.9.0": ReleaseSource("9eede425957f0cba0814c29fb504c101a8b4b566", 8),
     "0.10.0": ReleaseSource("e554ff4d59a43930b58359c64fa62eb75f1be177", 8),
     "0.11.0": ReleaseSource("a2416f1d00345fd78c38c36a0ea745b2116fa29b", 9),
+    "0.12.0": ReleaseSource("540f53999c9be62aa7f4338350e38079929fb819", 10),
 }
 """Oldest first."""
 OLDEST_AND_NEWEST = [
@@ -52,6 +53,13 @@ OLDEST_AND_NEWEST = [
     for index, version in enumerate(RELEASES)
 ]
 """The parameters of a costly test: all releases, of which those in between run only with `--seeds`."""
+LOWER_LEVEL_RELEASE = [version for version, source in RELEASES.items() if source.feature_level < FEATURE_LEVEL][-1]
+"""The newest release after whose upgrade the feature level rises. The last release may have this checkout's level."""
+UPGRADE_SOURCES = [
+    pytest.param(version, marks=[] if version == list(RELEASES)[-1] else [pytest.mark.nightly])
+    for version in dict.fromkeys((LOWER_LEVEL_RELEASE, list(RELEASES)[-1]))
+]
+"""The parameters of a test that mixes versions: the last release, and with `--seeds` also `LOWER_LEVEL_RELEASE`."""
 PIDFD_OPEN = """
 import ctypes, os
 
