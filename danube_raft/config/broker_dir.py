@@ -46,7 +46,7 @@ def _describe_broker_files(path: Path) -> str:
             return (
                 f"{relation} Danube's embedded store "
                 f"({directory / EMBEDDED_LOG}), which danube-raft cannot read and has not changed: choose a separate "
-                "directory with --data-dir. To keep the metadata, copy it from the running brokers with "
+                "directory with --data-dir. To keep the metadata, stop the brokers, and import it with "
                 "danube-raft-migrate (docs/build/danube-migration.md)"
             )
 

@@ -11,8 +11,7 @@
 //! A process has at most one thread per CPU, or `SHARED_THREADS_MIN`, and further clients share them. A thread exits
 //! when the last [`IoThread`] handle of its clients is dropped. A task that must finish first holds a handle.
 //!
-//! The `danube` module is an application of the client. Its own tasks, except the election, run on the broker's
-//! runtime.
+//! The `danube` module is an application of the client. Its own tasks run on the broker's runtime.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -28,7 +28,7 @@
 //!
 //! # Cargo features
 //!
-//! - `danube`: enables the `danube` module, a metadata store for Danube brokers. Building it requires `protoc`.
+//! - `danube`: enables the `danube` module, a metadata store for Danube brokers.
 
 mod attempt;
 mod batching;

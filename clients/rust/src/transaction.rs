@@ -6,6 +6,9 @@ use crate::error::{Error, Reason, Result};
 use crate::record::{BinaryKeys, PutResult, Record};
 use crate::wire::{nil_or, unexpected_response, Arguments, Fields, MAX_TXN_OPERATIONS};
 
+/// The name of the step that is a nested transaction.
+const NESTED: &str = "txn";
+
 /// A condition of a [`Transaction`]. The `then` branch runs only if all conditions hold.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Condition(Value);
@@ -137,14 +140,26 @@ impl Step {
         self
     }
 
-    /// Writes a new version of an existing key, with the same value and the same lease or TTL.
+    /// Runs `steps` if all conditions hold, and otherwise `else_step`. Produces no output.
+    ///
+    /// The nodes limit the length of each list, so longer lists are split into further nested transactions.
     #[cfg(feature = "danube")]
-    pub(crate) fn touch(key: &str) -> Step {
-        let keep_value = true;
-        let keep_lease = true;
-        let mut step = Step::put(key, "");
-        step.arguments.extend([0.into(), keep_value.into(), keep_lease.into()]);
-        step
+    pub(crate) fn nested(conditions: &[Condition], steps: &[Step], else_step: &Step) -> Result<Step> {
+        let max_length = crate::wire::DEFAULT_MAX_TXN_OPS;
+        let mut branch = steps.iter().map(Step::encode).collect::<Result<Vec<_>>>()?;
+        while branch.len() > max_length {
+            let to_step =
+                |chunk: &[Value]| Value::Array(vec![NESTED.into(), Value::Array(vec![]), chunk.to_vec().into()]);
+            branch = branch.chunks(max_length).map(to_step).collect();
+        }
+
+        let (own_conditions, other_conditions) = conditions.split_at(conditions.len().min(max_length));
+        if !other_conditions.is_empty() {
+            branch = vec![Step::nested(other_conditions, steps, else_step)?.encode()?];
+        }
+        let own_conditions = own_conditions.iter().map(|condition| condition.0.clone()).collect();
+        let arguments = [own_conditions, branch, vec![else_step.encode()?]];
+        Ok(Step::new(NESTED, arguments.map(Value::Array).into()))
     }
 
     /// Deletes a key. Produces [`Output::Removed`].
@@ -295,7 +310,9 @@ impl Transaction {
 
         let outputs = branch
             .iter()
-            .map(|step| step.read_output(outputs.read_array()?.ok_or_else(unexpected_response)?, binary_keys))
+            .map(|step| (step, outputs.read_array()))
+            .filter(|(step, _)| step.name != NESTED)
+            .map(|(step, fields)| step.read_output(fields?.ok_or_else(unexpected_response)?, binary_keys))
             .collect::<Result<_>>()?;
         Ok(Outcome {
             held,

@@ -94,7 +94,9 @@ async fn expect_auth_failure(store: &Client) -> String {
     #[cfg(feature = "danube")]
     {
         // A broker must not wait for nodes that reject its access key.
-        let open_result = timeout(FAIL_FAST_LIMIT, danube_raft_client::danube::Store::open(store)).await;
+        let directory = tempfile::TempDir::new().unwrap();
+        let start = danube_raft_client::danube::Broker::start(store, directory.path(), |_| {});
+        let open_result = timeout(FAIL_FAST_LIMIT, start).await;
         assert_eq!(
             open_result.unwrap().unwrap_err().reason(),
             Some(Reason::Unauthenticated)

@@ -85,11 +85,6 @@ async fn default_read_sees_the_write_of_another_client_and_needs_a_quorum() {
         assert!(readers[0].get("/a").consistency(level).await.unwrap().is_some());
     }
     assert_eq!(readers[0].members().await.unwrap().len(), 3);
-    #[cfg(feature = "danube")]
-    {
-        let store = timeout(WAIT_LIMIT, danube_raft_client::danube::Store::open(&readers[0])).await;
-        assert!(store.unwrap().unwrap().mirror().get("/a").unwrap().is_some());
-    }
 }
 
 #[tokio::test]

@@ -102,7 +102,7 @@ impl OperationTraits {
                 result_records: ResultRecords::Mismatch,
                 ..SINGLE_KEY_WRITE
             },
-            "delete" | "allocate_id" => SINGLE_KEY_WRITE,
+            "delete" | "allocate_id" | "advance_counter" => SINGLE_KEY_WRITE,
             "delete_prefix" => OperationTraits {
                 reports_progress: true,
                 ..WRITE

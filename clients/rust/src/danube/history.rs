@@ -1,157 +1,181 @@
-//! Stops a broker whose state no longer derives from the store's history.
+//! Stops a broker whose store does not continue the one that it knew.
 //!
-//! A broker keeps its topics in memory and changes them only in response to events, so it cannot follow a store that
-//! has gone back in time. The missing events cannot be synthesized either: when an assignment is deleted, Danube
-//! deletes the topic's messages and cursors.
+//! A broker's topics and message files derive from the metadata, so it cannot follow a store that has gone back in
+//! time. It therefore keeps its `Position`, in memory and in its directory. The store continues that position if:
 //!
-//! | Change                                      | Evidence                           | Fence                      |
-//! |---------------------------------------------|------------------------------------|----------------------------|
-//! | `node recover`                              | only the recovery has a leader     | the cluster ID is pinned   |
-//! | a reverted disk, or `danube-raft restore /` | the receipt's serial has gone back | writes depend on it        |
-//! | `danube-raft restore` of an assignment      | a delete event without a receipt   | the event is withheld      |
-//! | a new cluster with other access keys        | all nodes reject the access key    | every request is rejected  |
+//! ```text
+//! cluster ID                       == position.cluster_id    fails after a wipe or `node recover`
+//! revision                         >= position.revision      fails after the disks were reverted
+//! serial in the broker's receipt   >= position.serial        also after later writes, and after `restore /`
+//! ```
 //!
-//! An outage, a change of the Raft leader or a compaction produces none of this evidence. An unrelated cluster
-//! counts as an outage, because a broker that was stopped and restarted would take its empty store for the truth.
-//!
-//! A broker whose topics have failed over is stopped in the same way. See `events.rs`.
+//! Every request carries the cluster ID, and every transaction depends on the receipt. The broker also checks the
+//! position when it starts, and before its mirror takes changes from a new connection.
 
 use std::fmt;
 use std::future::{pending, Future};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::Mutex;
+use std::path::PathBuf;
+use std::sync::{Mutex, OnceLock};
 
+use serde::{Deserialize, Serialize};
 use tokio::sync::SetOnce;
 
-use super::receipt::{receipt_serial, Receipt};
+use super::directory::{Directory, Position, PositionFile};
+use super::key_space::RECEIPTS_PREFIX;
+use super::outage::{is_outage, retry};
 use crate::client::Client;
 use crate::consistency::Consistency;
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::mirror::Mirror;
 use crate::mutex::lock_mutex;
+use crate::record::Record;
 
-/// The exit code of a broker that was stopped by [`super::Store::open`]. It is `EX_DATAERR` in `sysexits.h`.
-pub const STALE_BROKER_EXIT_CODE: i32 = 65;
+pub(super) type StopHandler = Box<dyn FnOnce(&Error) + Send>;
 
-const RESTORE_GUIDE_SECTION: &str = "Restore the metadata";
-const FAILOVER_GUIDE_SECTION: &str = "Restart a broker after a failover";
+/// The outcome of a broker's last transaction, which that transaction writes.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+pub(super) struct Receipt {
+    /// A random ID of the broker's process.
+    pub process_id: u64,
+    /// Increases with each transaction, also across restarts.
+    pub serial: u64,
+    /// Whether the transaction's conditions held.
+    pub is_applied: bool,
+}
 
-pub(super) type StopHandler = Box<dyn FnOnce(Error) + Send>;
+impl Receipt {
+    pub fn key(broker_id: u64) -> String {
+        format!("{RECEIPTS_PREFIX}{broker_id}")
+    }
+
+    /// A missing or invalid receipt has the serial 0.
+    pub fn from_record(record: Option<&Record>) -> Receipt {
+        record
+            .and_then(|record| serde_json::from_slice(&record.value).ok())
+            .unwrap_or_default()
+    }
+}
 
 /// The history that a broker's state derives from.
 pub(super) struct History {
-    pub receipt: Receipt,
+    pub receipt_key: String,
     client: Client,
-    /// The highest serial that the receipt is known to have had.
-    acknowledged_serial: AtomicU64,
+    position: Mutex<Position>,
+    position_path: PathBuf,
+    /// Unset until the broker has passed the checks of its start.
+    position_file: OnceLock<PositionFile>,
     stop_error: SetOnce<Error>,
     on_stop: Mutex<Option<StopHandler>>,
 }
 
 impl fmt::Debug for History {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "History({})", self.receipt.key)
+        write!(formatter, "History({})", self.receipt_key)
     }
-}
-
-/// Logs the error and exits. Returning the error is not enough, because Danube ignores it and keeps acknowledging
-/// messages.
-pub(super) fn exit_process(error: &Error) -> ! {
-    if tracing::enabled!(tracing::Level::ERROR) {
-        tracing::error!("{}", error.message());
-    } else {
-        eprintln!("{}", error.message());
-    }
-    std::process::exit(STALE_BROKER_EXIT_CODE)
 }
 
 impl History {
-    pub fn new(client: Client, on_stop: StopHandler) -> History {
+    /// Binds a new client to the cluster of the saved position, or else to the first cluster that responds.
+    pub fn new(
+        client: &Client,
+        broker_id: u64,
+        saved_position: Option<Position>,
+        position_path: PathBuf,
+        on_stop: StopHandler,
+    ) -> History {
+        if let Some(position) = saved_position {
+            client.0.session.adopt_cluster(position.cluster_id);
+        }
+        client.0.session.pin_cluster();
         History {
-            receipt: Receipt::new(),
-            client,
-            acknowledged_serial: AtomicU64::new(0),
+            receipt_key: Receipt::key(broker_id),
+            client: client.clone(),
+            position: Mutex::new(saved_position.unwrap_or_default()),
+            position_path,
+            position_file: OnceLock::new(),
             stop_error: SetOnce::new(),
             on_stop: Mutex::new(Some(on_stop)),
         }
     }
 
-    /// Stops the broker because of a change of the history, and returns the error for the current operation.
-    pub fn report_history_change(&self, evidence: &str) -> Error {
-        let cause = format!("the history of the metadata store has changed: {evidence}");
-        self.stop_broker(&cause, RESTORE_GUIDE_SECTION)
+    pub fn position(&self) -> Position {
+        *lock_mutex(&self.position)
     }
 
-    /// Stops the broker because it has loaded a topic that it no longer owns, and returns the error for the current
-    /// operation.
-    pub fn report_lost_topic(&self, cause: &str) -> Error {
-        self.stop_broker(cause, FAILOVER_GUIDE_SECTION)
-    }
-
-    fn stop_broker(&self, cause: &str, guide_section: &str) -> Error {
-        let error = Error::Fatal(format!(
-            "stopping the broker, because {cause}. Read \"{guide_section}\" in danube-raft's docs/build/danube.md"
-        ));
-        let _ = self.stop_error.set(error.clone());
-        let handler = lock_mutex(&self.on_stop).take();
-        if let Some(handler) = handler {
-            handler(error.clone());
+    /// Waits for the nodes, and checks the store for the first time.
+    pub async fn connect(&self) -> Result<()> {
+        let is_other_cluster = |error: &Error| error.reason() == Some(Reason::ClusterIdMismatch);
+        let should_retry = |error: &Error| is_outage(error) && !is_other_cluster(error);
+        let known_cluster_id = self.position().cluster_id;
+        match retry("load the metadata", should_retry, || self.verify()).await {
+            Ok(_) => lock_mutex(&self.position).cluster_id = self.client.0.session.cluster_id(),
+            Err(error) if is_other_cluster(&error) && known_cluster_id != 0 => {
+                let evidence = format!("the broker used cluster {known_cluster_id}, and its endpoints have another");
+                return Err(self.stop_for_other_history(&evidence));
+            }
+            Err(error) => return Err(error),
         }
-        error
+        Ok(())
     }
 
-    /// Fails if the broker has been stopped.
-    pub fn ensure_running(&self) -> Result<()> {
-        match self.stop_error.get() {
-            Some(error) => Err(error.clone()),
-            None => Ok(()),
-        }
+    /// Checks the store with a linearizable read, and returns its revision.
+    pub async fn verify(&self) -> Result<u64> {
+        let position = self.position();
+        let request = self.client.range(&self.receipt_key).limit(1);
+        let listing = request.consistency(Consistency::Linearizable).await?;
+        let record = listing.records.first().filter(|record| record.key == self.receipt_key);
+        self.check(position, listing.revision, Receipt::from_record(record))?;
+        Ok(listing.revision)
     }
 
-    /// Waits until the broker is stopped.
-    pub async fn wait_for_stop(&self) -> Error {
-        self.stop_error.wait().await.clone()
-    }
-
-    /// Runs `future`, and cancels it when the broker is stopped.
-    pub async fn run_unless_stopped<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
-        tokio::select! {
-            biased;
-            error = self.wait_for_stop() => Err(error),
-            result = future => result,
-        }
-    }
-
-    /// Records the serial that a transaction found in the receipt or wrote to it. Transactions must not overlap.
-    pub fn acknowledge_serial(&self, serial: u64) -> Result<()> {
-        let previous_serial = self.acknowledged_serial.fetch_max(serial, Ordering::SeqCst);
-        self.check_no_lost_transactions(serial, previous_serial)
-    }
-
-    /// Verifies that the store contains all acknowledged writes of this broker.
-    pub async fn verify(&self) -> Result<()> {
-        let acknowledged_serial = self.acknowledged_serial.load(Ordering::SeqCst);
-        let get_request = self.client.get(&self.receipt.key);
-        let receipt = get_request.consistency(Consistency::Linearizable).await?;
-        self.check_no_lost_transactions(receipt_serial(receipt.as_ref()), acknowledged_serial)
-    }
-
-    fn check_no_lost_transactions(&self, stored_serial: u64, acknowledged_serial: u64) -> Result<()> {
-        if stored_serial >= acknowledged_serial {
+    /// Checks a response against the position from before its request was sent.
+    pub fn check(&self, position: Position, revision: u64, receipt: Receipt) -> Result<()> {
+        let evidence = if receipt.serial < position.serial {
+            format!(
+                "it has only {} of the broker's {} transactions",
+                receipt.serial, position.serial
+            )
+        } else if revision < position.revision {
+            format!(
+                "it is at revision {revision}, and the broker has seen revision {}",
+                position.revision
+            )
+        } else {
             return Ok(());
-        }
-        Err(self.report_history_change(&format!(
-            "it contains only {stored_serial} of this broker's {acknowledged_serial} transactions"
-        )))
+        };
+        Err(self.stop_for_other_history(&evidence))
     }
 
-    /// Stops the broker when a recovery replaces the store, or when the nodes reject the mirror permanently.
+    pub fn record_revision(&self, revision: u64) {
+        let mut position = lock_mutex(&self.position);
+        position.revision = position.revision.max(revision);
+    }
+
+    pub fn record_transaction(&self, serial: u64, revision: u64) {
+        lock_mutex(&self.position).serial = serial;
+        self.record_revision(revision);
+    }
+
+    pub fn start_saving(&self, directory: Directory) -> Result<()> {
+        let file = directory.create_position_file(self.position())?;
+        self.position_file.set(file).expect("a broker starts once");
+        Ok(())
+    }
+
+    /// Only the writer's task saves, so the file never goes back.
+    pub fn save(&self) {
+        if let Some(Err(error)) = self.position_file.get().map(|file| file.update(self.position())) {
+            tracing::warn!("failed to save the broker's position: {}", error.message());
+        }
+    }
+
+    /// Saves the position as the mirror advances. Stops the broker when a recovery replaces its cluster, or when the
+    /// nodes reject the mirror permanently.
     pub async fn monitor(&self, mut mirror: Mirror) {
-        let session = &self.client.0.session;
         let mirror_rejection = async {
             loop {
                 match mirror.changed().await {
-                    Ok(()) => {}
+                    Ok(()) => self.save(),
                     Err(error @ Error::Rejected(..)) => return error,
                     // The runtime is shutting down.
                     Err(_) => pending().await,
@@ -159,15 +183,49 @@ impl History {
             }
         };
 
+        let session = &self.client.0.session;
         tokio::select! {
             new_cluster_id = session.wait_for_cluster_replacement() => {
-                let evidence = format!("cluster {new_cluster_id} has replaced cluster {}", session.cluster_id());
-                self.report_history_change(&evidence);
+                let old_cluster_id = session.cluster_id();
+                self.stop_for_other_history(&format!("cluster {new_cluster_id} has replaced cluster {old_cluster_id}"));
             }
             error = mirror_rejection => {
-                let cause = format!("it can no longer read the metadata store, which may have been replaced: {error}");
-                self.stop_broker(&cause, RESTORE_GUIDE_SECTION);
+                self.stop(&format!("it can no longer read the metadata: {error}"));
             }
+        }
+    }
+
+    fn stop_for_other_history(&self, evidence: &str) -> Error {
+        self.stop(&format!(
+            "the metadata store does not continue the one that it knew: {evidence}. Check DANUBE_RAFT_ENDPOINTS and \
+             the nodes' volumes. If you have restored the store on purpose, stop all brokers, and delete {} and the \
+             same file of each other broker",
+            self.position_path.display()
+        ))
+    }
+
+    /// Stops the broker, and returns the error for the current operation.
+    pub fn stop(&self, cause: &str) -> Error {
+        let error = Error::Rejected(Reason::Refused, format!("stopping the broker, because {cause}"));
+        let _ = self.stop_error.set(error.clone());
+        let handler = lock_mutex(&self.on_stop).take();
+        if let Some(handler) = handler {
+            handler(&error);
+        }
+        error
+    }
+
+    /// Fails if the broker has been stopped.
+    pub fn ensure_running(&self) -> Result<()> {
+        self.stop_error.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Runs `future`, and cancels it when the broker is stopped.
+    pub async fn run_unless_stopped<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
+        tokio::select! {
+            biased;
+            error = self.stop_error.wait() => Err(error.clone()),
+            result = future => result,
         }
     }
 }

@@ -8,27 +8,43 @@
 //! /counters/a          is stored as   /danube-raft/brokers/escaped//counters/a
 //! ```
 //!
-//! Danube never sees the records that have reserved names, such as counters and receipts.
+//! Danube never sees the records that have reserved names, such as counters and the records that are listed here.
 //!
 //! The mirror starts with the keys below `/`. It loads any other key at its first use, together with the keys that
 //! share its first segment, so a broker needs neither memory nor permissions for the rest of the store.
 
 use std::borrow::Cow;
 
-use super::leadership::ELECTION_LOCK;
-use super::receipt::{ANNOUNCEMENTS_PREFIX, RECEIPTS_PREFIX};
+/// The prefix that every broker mirrors.
+pub(super) const ROOT_PREFIX: &str = "/";
+/// The ID of the leading broker, on that broker's lease.
+pub(super) const LEADER_KEY: &str = "/danube-raft/brokers/leader";
+/// Followed by a broker's ID. The value is a `Role`.
+pub(super) const MEMBERS_PREFIX: &str = "/danube-raft/brokers/members/";
+/// Followed by a broker's ID. The value is a `Receipt`.
+pub(super) const RECEIPTS_PREFIX: &str = "/danube-raft/brokers/receipts/";
+/// Followed by a stored key. The value is that key's TTL in milliseconds.
+pub(super) const TTLS_PREFIX: &str = "/danube-raft/brokers/ttls/";
+/// The value is an `ImportRecord`.
+pub(super) const IMPORT_KEY: &str = "/danube-raft/brokers/import";
+/// Followed by a number. The value lists the keys that one transaction of an incomplete import has created.
+pub(super) const IMPORT_BATCHES_PREFIX: &str = "/danube-raft/brokers/import/";
+/// Danube's own record of each broker that has run, followed by the broker's ID and `/state`.
+pub(super) const DANUBE_BROKERS_PREFIX: &str = "/cluster/brokers/";
 
 /// Followed by a key whose own name is reserved.
 const ESCAPE_PREFIX: &str = "/danube-raft/brokers/escaped/";
 const COUNTERS_PREFIX: &str = "/counters/";
-const RESERVED_PREFIXES: [&str; 7] = [
+const RESERVED_PREFIXES: [&str; 9] = [
     COUNTERS_PREFIX,
     "/danube-raft/counters/",
     "/danube-raft/users/",
-    ANNOUNCEMENTS_PREFIX,
-    ELECTION_LOCK,
     ESCAPE_PREFIX,
+    IMPORT_KEY,
+    LEADER_KEY,
+    MEMBERS_PREFIX,
     RECEIPTS_PREFIX,
+    TTLS_PREFIX,
 ];
 
 fn is_reserved(key: &str) -> bool {
@@ -49,8 +65,13 @@ pub(super) fn to_stored_key(key: &str) -> Cow<'_, str> {
 
 /// Returns Danube's key for a stored key, if there is one and it starts with `prefix`.
 pub(super) fn to_danube_key<'a>(stored_key: &'a str, prefix: &str) -> Option<&'a str> {
-    let key = stored_key.strip_prefix(ESCAPE_PREFIX).unwrap_or(stored_key);
+    let key = unescape(stored_key);
     (key.starts_with(prefix) && to_stored_key(key) == stored_key).then_some(key)
+}
+
+/// Reverses `to_stored_key`.
+pub(super) fn unescape(stored_key: &str) -> &str {
+    stored_key.strip_prefix(ESCAPE_PREFIX).unwrap_or(stored_key)
 }
 
 /// Whether a key that starts with `prefix` can have a reserved name.

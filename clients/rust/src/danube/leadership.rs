@@ -1,173 +1,185 @@
-//! Leader election among brokers, built on a lock in the store.
+//! Leader election among the brokers that are voters.
 //!
-//! The client's I/O thread renews a lock whatever the application does, but a broker whose runtime is blocked assigns
-//! no topics. The campaign therefore runs on the I/O thread too, and only while it receives heartbeats from a task on
-//! the broker's runtime.
+//! The leader is the broker that has created the leader key, on a lease. The key outlasts an outage of the nodes,
+//! because their TTLs pause, so the same broker usually leads afterwards. The other brokers only watch the key.
+//!
+//! ```text
+//! renewal sent          3/4 TTL: no longer the leader      TTL or later: the key expires, and another broker can lead
+//! ├─────────────────────┼──────────────────────────────────┤
+//! ```
+//!
+//! Invariant: **`is_leader` is true on at most one broker at a time**, because it reads the clock, which also advances
+//! while the process is paused. The renewals run on the broker's runtime, so a blocked broker loses the lead too.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{oneshot, Notify};
-use tokio::time::{sleep, timeout};
+use serde_json::json;
+use tokio::time::{sleep, sleep_until, Instant};
 
-use super::Store;
-use crate::lease::{find_holder, Lock};
-use crate::mirror::Mirror;
+use super::batch::{Expectation, Fence, Mutation, Write};
+use super::expiry::expire_keys;
+use super::key_space::LEADER_KEY;
+use super::members::{Members, Role};
+use super::outage::RETRY_DELAY;
+use super::store::Store;
+use super::writer::Completion;
+use crate::error::{Reason, Result};
 use crate::mutex::lock_mutex;
 use crate::record::Record;
-use crate::state::State;
+use crate::state::uptime;
 
-/// The name of the election's lock. It is outside the prefixes that Danube uses.
-pub(super) const ELECTION_LOCK: &str = "/danube-raft/brokers/leader";
-/// If the leader crashes, another broker is elected after this time.
-const LOCK_TTL: Duration = Duration::from_secs(10);
-const CAMPAIGN_RETRY_DELAY: Duration = Duration::from_secs(1);
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// A broker leaves the election after this time without a heartbeat, so that failover takes no longer than after a
-/// crash.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(7);
+/// If the leader crashes, another broker leads after at most this time. It is the embedded store's shortest election
+/// timeout, plus the margin for clock drift.
+const LEASE_TTL: Duration = Duration::from_secs(2);
+/// How long the broker leads after it has sent a successful renewal.
+const RENEWAL_VALIDITY: Duration = Duration::from_millis(1_500);
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(400);
 
-/// A broker's candidacy in the leader election. It replaces the leadership handle of Danube's embedded store.
-///
-/// At most one broker is the leader at a time: a broker that was paused or partitioned from the nodes detects the loss
-/// of leadership by its own clock. Clones represent the same candidate.
-#[derive(Clone, Debug)]
-pub struct Leadership(Arc<Candidate>);
-
+/// The time in which this broker holds the leader key.
 #[derive(Debug)]
-struct Candidate {
-    mirror: Mirror,
+struct Tenure {
+    fence: Fence,
+    /// The [`uptime`] until which the lease is known to last.
+    valid_until: Duration,
+}
+
+/// A broker's view of the election. Clones represent the same candidate.
+#[derive(Clone, Debug)]
+pub struct Leadership {
+    store: Store,
     broker_id: u64,
-    /// The election's lock, while this broker is the leader.
-    lock: Arc<Mutex<Option<Lock>>>,
-    /// Stops the campaign when the candidate is dropped.
-    _drop_guard: oneshot::Sender<()>,
+    tenure: Arc<Mutex<Option<Tenure>>>,
 }
 
 impl Leadership {
-    /// Joins the election. The broker remains a candidate until all clones are dropped, except while the current Tokio
-    /// runtime has been blocked for more than 7 s.
-    ///
-    /// While this broker is the leader, the store's watches on `/cluster/unassigned` and `/cluster/register` repeat
-    /// unhandled events every second: topics that have no broker, and expired brokers that still have topics. They
-    /// never report this broker's own expiry.
-    #[must_use]
-    pub fn join(store: &Store, broker_id: u64) -> Leadership {
-        store.registration.set_broker_id(broker_id);
-        let (drop_guard, drop_signal) = oneshot::channel();
-        let lock = Arc::new(Mutex::new(None));
-
-        let task_store = store.clone();
-        let held_lock = lock.clone();
-        tokio::spawn(async move {
-            let client = task_store.client().clone();
-            let history = task_store.history.clone();
-            let heartbeat_signal = Arc::new(Notify::new());
-            let campaign = campaign_while_responsive(task_store, broker_id, held_lock, heartbeat_signal.clone());
-            tokio::select! {
-                biased;
-                _ = history.wait_for_stop() => {}
-                _ = drop_signal => {}
-                _ = client.run_on_io_thread(|_| campaign) => {}
-                () = send_heartbeats(&heartbeat_signal) => {}
-            }
-        });
-
-        Leadership(Arc::new(Candidate {
-            mirror: store.mirror().clone(),
+    pub(super) fn new(store: Store, broker_id: u64) -> Leadership {
+        Leadership {
+            store,
             broker_id,
-            lock,
-            _drop_guard: drop_guard,
-        }))
-    }
-
-    /// Returns whether this broker is currently the leader.
-    #[must_use]
-    pub fn is_leader(&self) -> bool {
-        lock_mutex(&self.0.lock)
-            .as_ref()
-            .is_some_and(|lock| lock.state() != State::Lost)
-    }
-
-    /// Returns the ID of the leading broker.
-    ///
-    /// If this broker has lost the lock but its key still exists, returns the next candidate. The result is `None` only
-    /// if there is no other candidate, because a Danube broker that sees no leader assigns topics itself.
-    #[must_use]
-    pub fn current_leader(&self) -> Option<u64> {
-        let own_broker_id = self.0.broker_id;
-        if self.is_leader() {
-            return Some(own_broker_id);
+            tenure: Arc::default(),
         }
-        let waiters = self.0.mirror.range(ELECTION_LOCK).ok()?;
-        let other_waiters = waiters
-            .iter()
-            .filter(|waiter| waiter.value != own_broker_id.to_string().as_bytes());
-        candidate_id(find_holder(ELECTION_LOCK, other_waiters.map(|waiter| &**waiter))?)
     }
 
     /// Returns the ID of this broker.
     #[must_use]
-    pub fn node_id(&self) -> u64 {
-        self.0.broker_id
+    pub fn broker_id(&self) -> u64 {
+        self.broker_id
     }
-}
 
-/// Returns the broker ID in a waiter of the election's lock.
-pub(super) fn candidate_id(waiter: &Record) -> Option<u64> {
-    std::str::from_utf8(&waiter.value).ok()?.parse().ok()
-}
-
-async fn send_heartbeats(heartbeat_signal: &Notify) {
-    loop {
-        heartbeat_signal.notify_one();
-        sleep(HEARTBEAT_INTERVAL).await;
+    /// Returns whether this broker leads now.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        let is_valid = |tenure: &Tenure| uptime() < tenure.valid_until && tenure.fence.is_held(&self.store.mirror);
+        self.store.history.ensure_running().is_ok() && lock_mutex(&self.tenure).as_ref().is_some_and(is_valid)
     }
-}
 
-async fn campaign_while_responsive(
-    store: Store,
-    broker_id: u64,
-    held_lock: Arc<Mutex<Option<Lock>>>,
-    heartbeat_signal: Arc<Notify>,
-) -> crate::Result<()> {
-    loop {
-        heartbeat_signal.notified().await;
-        let heartbeat_timeout =
-            async { while timeout(HEARTBEAT_TIMEOUT, heartbeat_signal.notified()).await.is_ok() {} };
+    /// Returns the ID of the leader, as far as this broker knows. It is this broker's only if [`Self::is_leader`].
+    #[must_use]
+    pub fn leader_id(&self) -> Option<u64> {
+        let leader_id = serde_json::from_slice(&self.leader_record()?.value).ok()?;
+        (leader_id != self.broker_id || self.is_leader()).then_some(leader_id)
+    }
+
+    /// Returns a number that rises with each new leader, or 0 while there is none.
+    #[must_use]
+    pub fn term(&self) -> u64 {
+        self.leader_record().map_or(0, |record| record.create_revision)
+    }
+
+    /// Returns whether this broker leads, and its reads reflect every write that has completed before this call.
+    pub async fn confirm(&self) -> bool {
+        let catch_up = async { self.store.mirror.wait(self.store.history.verify().await?).await };
+        self.is_leader() && catch_up.await.is_ok() && self.is_leader()
+    }
+
+    fn leader_record(&self) -> Option<Arc<Record>> {
+        self.store.mirror.get(LEADER_KEY).ok()?
+    }
+
+    fn is_voter(&self) -> bool {
+        Members(self.store.clone()).role(self.broker_id) == Some(Role::Voter)
+    }
+
+    /// Campaigns whenever there is no leader, until the broker is stopped.
+    pub(super) async fn campaign(&self) -> Result<()> {
+        loop {
+            let can_campaign = || self.leader_record().is_none() && self.is_voter();
+            self.store.wait_until(can_campaign).await?;
+            if let Err(error) = self.lead_if_elected().await {
+                self.store.history.ensure_running()?;
+                tracing::debug!("broker {} failed to campaign, retrying: {error}", self.broker_id);
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+
+    async fn lead_if_elected(&self) -> Result<()> {
+        let granted_at = uptime();
+        let lease = self.store.client.grant_lease(LEASE_TTL).await?;
+        let Some(fence) = self.create_leader_key(lease).await? else {
+            return Ok(());
+        };
+
+        self.store.writer.add_fence(fence.clone());
+        *lock_mutex(&self.tenure) = Some(Tenure {
+            fence: fence.clone(),
+            valid_until: granted_at + RENEWAL_VALIDITY,
+        });
+        tracing::info!("broker {} is now the leader", self.broker_id);
+
+        let must_resign = || !fence.is_held(&self.store.mirror) || !self.is_voter();
         tokio::select! {
-            () = campaign(&store, broker_id, &held_lock) => {}
-            () = heartbeat_timeout => {
-                tracing::warn!("broker {broker_id} leaves the election until its blocked Tokio runtime resumes");
-            }
+            () = self.keep_renewing(lease) => {}
+            () = expire_keys(&self.store) => {}
+            _ = self.store.wait_until(must_resign) => {}
         }
+        *lock_mutex(&self.tenure) = None;
+        tracing::warn!("broker {} is no longer the leader", self.broker_id);
+        Ok(())
     }
-}
 
-/// Releases the lock when it is dropped, so that a cancelled campaign leaves no lock behind.
-struct LockGuard<'a>(&'a Mutex<Option<Lock>>);
-
-impl Drop for LockGuard<'_> {
-    fn drop(&mut self) {
-        lock_mutex(self.0).take();
+    /// Returns `None` if another broker was first.
+    async fn create_leader_key(&self, lease: u64) -> Result<Option<Fence>> {
+        let put = Mutation {
+            lease,
+            ..Mutation::put(LEADER_KEY, &json!(self.broker_id))
+        };
+        let write = Write {
+            conditions: vec![(LEADER_KEY.to_owned(), Expectation::Absent)],
+            ..Write::unconditional(vec![put])
+        };
+        let is_applied = self.store.writer.submit(write).await? == Completion::Applied;
+        let own_record = self
+            .leader_record()
+            .filter(|record| is_applied && record.lease == lease);
+        Ok(own_record.map(|record| Fence {
+            key: LEADER_KEY.to_owned(),
+            create_revision: record.create_revision,
+        }))
     }
-}
 
-async fn campaign(store: &Store, broker_id: u64, held_lock: &Mutex<Option<Lock>>) {
-    let request = store.client().lock(ELECTION_LOCK).ttl(LOCK_TTL);
-    loop {
-        match request.clone().value(broker_id.to_string()).await {
-            Ok(lock) => {
-                tracing::info!("broker {broker_id} is now the leader");
-                let lock_loss = lock.when_lost();
-                *lock_mutex(held_lock) = Some(lock);
-                let _guard = LockGuard(held_lock);
-                let _leader_guard = store.assignments.register_leader();
-                let reason = lock_loss.await;
-                tracing::warn!("broker {broker_id} is no longer the leader: {reason}");
+    /// Returns when the lease has expired.
+    async fn keep_renewing(&self, lease: u64) {
+        loop {
+            let sent_at = uptime();
+            let next_renewal_at = Instant::now() + RENEWAL_INTERVAL;
+            match self.store.client.renew_lease(lease).await {
+                Ok(()) => {
+                    if let Some(tenure) = lock_mutex(&self.tenure).as_mut() {
+                        tenure.valid_until = sent_at + RENEWAL_VALIDITY;
+                    }
+                }
+                Err(error) if error.reason() == Some(Reason::LeaseNotFound) => return,
+                Err(error) => {
+                    tracing::debug!("broker {} failed to renew its leadership: {error}", self.broker_id);
+                    // If only the responses are lost, further renewals would keep every broker from leading.
+                    while self.store.client.revision().await.is_err() {
+                        sleep(RETRY_DELAY).await;
+                    }
+                }
             }
-            Err(error) => tracing::warn!("broker {broker_id} failed to join the election, retrying: {error}"),
+            sleep_until(next_renewal_at).await;
         }
-        sleep(CAMPAIGN_RETRY_DELAY).await;
     }
 }

@@ -1,92 +1,35 @@
 //! Metadata storage and leader election for [Danube](https://github.com/danube-messaging/danube) brokers.
 //!
-//! ```no_run
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let endpoints = ["host1:7750", "host2:7750", "host3:7750"].map(String::from);
-//! let broker = danube_raft_client::danube::join("./danube-data", &endpoints).await?;
-//! println!("broker {} follows {:?}", broker.id, broker.leadership.current_leader());
-//! # Ok(()) }
-//! ```
+//! This module behaves like Danube's embedded store, but uses none of Danube's types. The crate in `contrib/danube`
+//! of the danube-raft repository adapts it to a broker, and `docs/build/danube.md` is the operator's guide.
 //!
-//! `docs/build/danube.md` in the danube-raft repository explains how to integrate this module into a broker.
+//! | Invariant                                                                     | Module       |
+//! |-------------------------------------------------------------------------------|--------------|
+//! | A write outlasts any outage, and is applied at most once                      | `writer`     |
+//! | A broker's registration does not expire while the nodes are unavailable       | `expiry`     |
+//! | At most one broker leads                                                      | `leadership` |
+//! | A broker acts only on a store that continues the one that it knew             | `history`    |
+//! | A broker with metadata of the embedded store starts only after its import     | `import`     |
 
-mod assignment;
+mod batch;
 mod broker;
-mod conversion;
-mod events;
+mod directory;
+mod embedded;
+mod expiry;
 mod history;
+mod import;
 mod key_space;
-mod keys;
 mod leadership;
-mod listing;
-mod nodes;
-mod operations;
+mod members;
 mod outage;
-mod rebalance;
-mod receipt;
-mod registration;
-mod status;
 mod store;
+mod watches;
 mod writer;
 
-use std::fs;
-use std::io::{Error, ErrorKind, Result, Write as _};
-use std::path::Path;
-
-pub use broker::{join, join_with_key_file, Broker, Membership, Settings};
-pub use history::STALE_BROKER_EXIT_CODE;
+pub use broker::{client_from_environment, exit_process, Broker, STALE_BROKER_EXIT_CODE};
+pub use embedded::{EmbeddedLog, EmbeddedState};
+pub use import::{import, ImportSummary};
 pub use leadership::Leadership;
-pub use nodes::Nodes;
-pub use store::Store;
-
-use crate::session::random_below;
-
-/// The persistent identity of a broker.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Identity {
-    /// The broker ID, which is stable across restarts.
-    pub broker_id: u64,
-    /// Whether the broker has run before with this data directory.
-    pub was_there: bool,
-}
-
-impl Identity {
-    /// Loads the identity from the file `node_id` in `data_dir`, or generates a random ID and saves it there.
-    ///
-    /// Danube's embedded metadata store uses the same file, so a broker keeps its ID when it migrates to danube-raft.
-    ///
-    /// # Errors
-    /// Returns an I/O error if the file cannot be read or written, or does not contain a number.
-    pub fn of(data_dir: &Path) -> Result<Identity> {
-        let path = data_dir.join("node_id");
-        match fs::read_to_string(&path) {
-            Ok(text) => {
-                let parse_error = |_| {
-                    Error::new(
-                        ErrorKind::InvalidData,
-                        format!("invalid broker ID in {}", path.display()),
-                    )
-                };
-                Ok(Identity {
-                    broker_id: text.trim().parse().map_err(parse_error)?,
-                    was_there: true,
-                })
-            }
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                let broker_id = 1 + random_below(u64::MAX);
-                fs::create_dir_all(data_dir)?;
-                // A crash must not leave an empty file.
-                let temporary_path = data_dir.join("node_id.new");
-                let mut file = fs::File::create(&temporary_path)?;
-                file.write_all(broker_id.to_string().as_bytes())?;
-                file.sync_all()?;
-                fs::rename(temporary_path, path)?;
-                Ok(Identity {
-                    broker_id,
-                    was_there: false,
-                })
-            }
-            Err(error) => Err(error),
-        }
-    }
-}
+pub use members::{Members, Membership};
+pub use store::{Entry, Store};
+pub use watches::{Change, Lagged};

@@ -8,11 +8,12 @@ use tokio::time::{sleep, Instant};
 use crate::error::{Error, Reason, Result};
 
 /// The delay before a retry.
-pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The shortest interval between two log lines about the same wait.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Whether the nodes are unavailable or out of disk space.
+/// Whether the nodes are unavailable or full. Another cluster at the endpoints counts too, because the right nodes may
+/// return, for example once their volumes are mounted.
 pub(super) fn is_outage(error: &Error) -> bool {
     error.is_transient() || error.reason() == Some(Reason::NoSpace)
 }

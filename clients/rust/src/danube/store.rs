@@ -1,122 +1,197 @@
-//! A broker's store: the parts that its reads, writes and watches share. `operations.rs` implements Danube's trait.
+//! The operations of Danube's `MetadataStore`. Danube's embedded store is their specification.
 
+use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::time::Instant;
+use futures_util::Stream;
+use serde_json::Value;
 
-use super::assignment::Assignments;
-use super::history::{exit_process, History};
-use super::key_space::first_segment;
-use super::keys::ROOT_PREFIX;
-use super::listing::StartupListing;
+use super::batch::{Expectation, Fence, Mutation, Write};
+use super::expiry::put_with_ttl;
+use super::history::History;
+use super::key_space::{escaped_prefix, first_segment, has_reserved_names, to_danube_key, to_stored_key, unescape};
 use super::outage::{is_outage, retry};
-use super::registration::Registration;
-use super::writer::Writer;
+use super::watches::{Change, Lagged, Watches};
+use super::writer::{Completion, Writer};
 use crate::client::Client;
-use crate::error::{Error, Reason};
+use crate::error::{Error, Reason, Result};
 use crate::mirror::Mirror;
+use crate::record::Record;
 
-/// A Danube `MetadataStore` backed by danube-raft. Clones share the mirror and the connections.
+/// One of Danube's keys, with its value.
+#[derive(Clone, Debug)]
+pub struct Entry(Arc<Record>);
+
+impl Entry {
+    /// Returns the key.
+    #[must_use]
+    pub fn key(&self) -> &str {
+        unescape(&self.0.key)
+    }
+
+    /// Returns the JSON text of the value.
+    #[must_use]
+    pub fn value(&self) -> &[u8] {
+        &self.0.value
+    }
+
+    /// Returns the number of puts since the key was created.
+    #[must_use]
+    pub fn version(&self) -> u64 {
+        self.0.version
+    }
+}
+
+/// A broker's metadata. Clones share the mirror and the connections.
 ///
-/// - Reads are served from memory. They reflect this broker's completed writes and all events delivered to its watches.
-/// - The first use of a key outside `/` loads the keys that share its first segment, and waits for the nodes.
-/// - A write that Danube does not repeat waits for as long as the nodes are down, and continues if its caller is
-///   cancelled.
-/// - During an outage, the put of a subscription's cursor returns early and completes later, so that message delivery
-///   continues.
-/// - Retried writes are deduplicated. A delayed write fails if another client has changed its key in the meantime.
-/// - Opening a watch waits for as long as the nodes are down.
-/// - After a gap, a watch yields an error that contains "lagged" and continues with new events.
-/// - A broker's registration is retried for as long as the nodes are down, so an outage does not drain the broker.
-/// - Each renewal of a registration is a put event, unless the store is full.
-/// - A broker's first watch of its own assignments continues from its first listing of them.
-/// - Assigning a topic and deleting its key in `/cluster/unassigned` is one transaction, so no topic gets two brokers.
-/// - Rebalancing unloads a reliable topic from its old broker, which would otherwise delete the topic's messages.
-/// - The broker stops if the store's history changes, or if its topics have failed over. See [`Store::open`].
+/// Reads are served from memory, and reflect the broker's completed writes and all changes that its watches have
+/// delivered. Only the first use of a key outside `/` waits for the nodes.
+///
+/// A write waits for as long as the nodes are unavailable.
+///
+/// # Errors
+/// Every operation fails once the broker is stopped. A write also fails if the nodes reject it, or if the broker loses
+/// its registration or its leadership while the write waits.
 #[derive(Clone, Debug)]
 pub struct Store {
     pub(super) client: Client,
     pub(super) mirror: Mirror,
-    pub(super) assignments: Arc<Assignments>,
-    pub(super) registration: Arc<Registration>,
     pub(super) history: Arc<History>,
-    pub(super) startup_listing: Arc<StartupListing>,
+    pub(super) watches: Arc<Watches>,
     pub(super) writer: Writer,
-    pub(super) opened_at: Instant,
 }
 
-/// Returns a client that reads from one node, like Danube's embedded store. It skips keys that are not valid UTF-8,
-/// because a key of another application must not keep the brokers from starting.
-pub(super) fn local_reader(client: &Client) -> Client {
-    client.skip_non_utf8_keys().with_session_reads()
-}
-
+#[expect(clippy::missing_errors_doc, reason = "the type documents the errors")]
 impl Store {
-    /// Opens the store and loads all metadata.
-    ///
-    /// While no node is available, this logs a warning and keeps waiting. Use `tokio::time::timeout` to set a limit.
-    /// From then on, `client` and its clones never switch to another cluster.
-    ///
-    /// # Process exit
-    /// If the store is later restored or recovered, rejects the access key, or has moved the broker's topics while it
-    /// was unresponsive, the broker's topics may no longer match the metadata. The store then logs the cause and
-    /// **exits the process** with [`super::STALE_BROKER_EXIT_CODE`]. To shut down in another way, use
-    /// [`Store::open_with_stop_handler`].
-    ///
-    /// # Errors
-    /// Returns an error if the nodes reject the request, for example because authentication fails, or if the endpoints
-    /// belong to two clusters.
-    pub async fn open(client: &Client) -> crate::Result<Store> {
-        Store::open_with_stop_handler(client, |error| exit_process(&error)).await
+    /// Reads a key.
+    pub async fn get(&self, key: &str) -> Result<Option<Entry>> {
+        let key = &*to_stored_key(key);
+        Ok(self.mirror_for(key).await?.get(key)?.map(Entry))
     }
 
-    /// Opens the store like [`Store::open`], but calls `on_stop` with the cause instead of exiting the process.
+    /// Reads the first key that starts with `prefix`.
+    pub async fn first(&self, prefix: &str) -> Result<Option<Entry>> {
+        if has_reserved_names(prefix) {
+            return Ok(self.list(prefix).await?.into_iter().next());
+        }
+        Ok(self.mirror_for(prefix).await?.first(prefix)?.map(Entry))
+    }
+
+    /// Reads all keys that start with `prefix`, in order.
+    pub async fn list(&self, prefix: &str) -> Result<Vec<Entry>> {
+        let mirror = self.mirror_for(prefix).await?;
+        let mut records = mirror.range(prefix)?;
+        if has_reserved_names(prefix) {
+            if let Some(escaped_prefix) = escaped_prefix(prefix) {
+                records.extend(mirror.range(&escaped_prefix)?);
+            }
+            records.retain(|record| to_danube_key(&record.key, prefix).is_some());
+            records.sort_by(|a, b| unescape(&a.key).cmp(unescape(&b.key)));
+        }
+        Ok(records.into_iter().map(Entry).collect())
+    }
+
+    /// Like [`Store::list`], but returns only the keys.
+    pub async fn keys(&self, prefix: &str) -> Result<Vec<String>> {
+        let entries = self.list(prefix).await?;
+        Ok(entries.iter().map(|entry| entry.key().to_owned()).collect())
+    }
+
+    /// Watches the keys that start with `prefix`, from the state that reads reflect now.
     ///
-    /// The handler must not block, and must make the broker stop serving its topics. From then on, every operation
-    /// fails, and every watch yields the cause and closes. To continue, open a new store with a new client.
+    /// After a disconnection that outlasts the store's key history, it yields only the net change of each key.
+    pub async fn watch(&self, prefix: &str) -> Result<impl Stream<Item = std::result::Result<Change, Lagged>>> {
+        Ok(self.watches.open(prefix, self.mirror_for(prefix).await?))
+    }
+
+    /// Writes a key, and ends its TTL.
+    pub async fn put(&self, key: &str, value: Value) -> Result<()> {
+        let is_cursor = is_subscription_cursor(key, &value);
+        let write = self.transact(Vec::new(), vec![(key.to_owned(), Some(value))]);
+        tokio::select! {
+            biased;
+            // A subscription delivers no messages while it saves its cursor, and saves it again after an error.
+            () = self.writer.wait_for_outage(), if is_cursor => {
+                Err(Error::Uncertain(format!("cannot save {key} while the nodes are unavailable")))
+            }
+            result = write => result.map(drop),
+        }
+    }
+
+    /// Writes a key that is deleted after `ttl`, unless it is written again.
+    pub async fn put_with_ttl(&self, key: &str, value: &Value, ttl: Duration) -> Result<()> {
+        let key = &*to_stored_key(key);
+        let mirror = self.mirror_for(key).await?;
+        // This write has no fences, because it is how an expired broker registers again.
+        let write = Write::unconditional(put_with_ttl(key, value, ttl));
+        self.writer.submit(write).await?;
+        if let Some(record) = mirror.get(key)? {
+            self.writer.add_fence(Fence {
+                key: key.to_owned(),
+                create_revision: record.create_revision,
+            });
+        }
+        Ok(())
+    }
+
+    /// Deletes a key.
+    pub async fn delete(&self, key: &str) -> Result<()> {
+        self.transact(Vec::new(), vec![(key.to_owned(), None)]).await.map(drop)
+    }
+
+    /// Applies `writes` atomically if each key in `conditions` has an equal JSON value, and returns whether it did.
     ///
-    /// # Errors
-    /// Fails like [`Store::open`].
-    pub async fn open_with_stop_handler(
-        client: &Client,
-        on_stop: impl FnOnce(Error) + Send + 'static,
-    ) -> crate::Result<Store> {
-        let should_retry = |error: &Error| {
-            is_outage(error) && !matches!(error, Error::Fatal(_) | Error::Rejected(Reason::ClusterIdMismatch, _))
+    /// In both lists, `None` stands for a missing key. The last write of a key wins.
+    pub async fn transact(
+        &self,
+        conditions: Vec<(String, Option<Value>)>,
+        writes: Vec<(String, Option<Value>)>,
+    ) -> Result<bool> {
+        let mut write = Write::default();
+        for (key, value) in conditions {
+            let expectation = value.map_or(Expectation::Absent, Expectation::Json);
+            write.conditions.push((self.load_key(&key).await?, expectation));
+        }
+
+        let mut written_keys = HashSet::new();
+        for (key, value) in writes.iter().rev() {
+            if written_keys.insert(key) {
+                let key = self.load_key(key).await?;
+                write.mutations.push(match value {
+                    Some(value) => Mutation::put(key, value),
+                    None => Mutation::delete(key),
+                });
+            }
+        }
+        write.mutations.reverse();
+        self.writer.write(write).await
+    }
+
+    /// Increments a counter, and returns its new value. A lost response skips a value.
+    pub async fn allocate_id(&self, counter: &str) -> Result<u64> {
+        let write = Write {
+            counter: Some(counter.to_owned()),
+            ..Write::default()
         };
-        let reader = local_reader(client);
-        retry("load the metadata", should_retry, || reader.revision()).await?;
-        client.0.session.pin_cluster();
-        let mirror = retry("load the metadata", should_retry, || reader.mirror(ROOT_PREFIX)).await?;
-
-        let history = Arc::new(History::new(client.clone(), Box::new(on_stop)));
-        let registration = Arc::new(Registration::new(mirror.clone()));
-        Ok(Store {
-            client: client.clone(),
-            assignments: Arc::new(Assignments::new(mirror.clone(), registration.clone())),
-            writer: Writer::start(client, &mirror, &history),
-            startup_listing: Arc::default(),
-            opened_at: Instant::now(),
-            mirror,
-            registration,
-            history,
-        })
+        match self.writer.submit(write).await? {
+            Completion::Allocated(id) => Ok(id),
+            completion => Err(Error::Rejected(
+                Reason::Refused,
+                format!("cannot allocate from {counter}: {completion:?}"),
+            )),
+        }
     }
 
-    /// Returns the underlying client.
-    #[must_use]
-    pub fn client(&self) -> &Client {
-        &self.client
-    }
-
-    /// Returns the mirror that serves the store's reads. It omits keys that are not valid UTF-8.
-    #[must_use]
-    pub fn mirror(&self) -> &Mirror {
-        &self.mirror
+    /// Returns the stored name of a key, once the mirror covers it.
+    async fn load_key(&self, key: &str) -> Result<String> {
+        let stored_key = to_stored_key(key).into_owned();
+        self.mirror_for(&stored_key).await?;
+        Ok(stored_key)
     }
 
     /// Returns the mirror once it covers a stored key or prefix, unless the broker has been stopped.
-    pub(super) async fn mirror_for(&self, key: &str) -> crate::Result<&Mirror> {
+    pub(super) async fn mirror_for(&self, key: &str) -> Result<&Mirror> {
         self.history.ensure_running()?;
         if !self.mirror.covers(key) {
             let load = retry("load the metadata", is_outage, || {
@@ -128,59 +203,17 @@ impl Store {
         Ok(&self.mirror)
     }
 
-    /// Waits until the mirror has reached a revision, for as long as the nodes are down.
-    pub(super) async fn wait_for_mirror(&self, revision: u64) -> crate::Result<()> {
-        let catch_up = retry("update the metadata", is_outage, || self.mirror.wait(revision));
-        self.history.run_unless_stopped(catch_up).await
+    /// Waits until the mirror satisfies `condition`.
+    pub(super) async fn wait_until(&self, condition: impl Fn() -> bool) -> Result<()> {
+        let mut mirror = self.mirror.clone();
+        while !condition() {
+            self.history.run_unless_stopped(mirror.changed()).await?;
+        }
+        Ok(())
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use danube_core::metadata::{MetaOptions, MetadataStore as _};
-    use rmpv::Value;
-    use tokio::time::timeout;
-
-    use super::*;
-    use crate::watch::tests::{listing, FakeNode};
-    use crate::wire::zmtp::tests::WAIT_LIMIT;
-
-    /// Applies every transaction at revision 5, and reports that the watches have reached `watch_revision`.
-    async fn serve(node: &mut FakeNode, watch_revision: u64) -> ! {
-        loop {
-            let request = node.next().await;
-            match &*request.op {
-                "range" => node.respond(request.id, listing("/a", 4)).await,
-                "watch_progress" => {
-                    let watch = request.arguments[0].as_u64().unwrap();
-                    node.send_progress(watch, watch_revision).await;
-                }
-                "txn" => {
-                    let written = Value::Array(vec![5.into(), 1.into(), Value::Nil]);
-                    let outputs = Value::Array(vec![written; 2]);
-                    node.respond(request.id, vec![true.into(), outputs]).await;
-                }
-                _ => {}
-            }
-        }
-    }
-
-    #[tokio::test]
-    async fn put_does_not_succeed_before_reads_reflect_it() {
-        let mut node = FakeNode::start().await;
-        let client = node.client();
-        let mut put = tokio::spawn(async move {
-            let store = Store::open_with_stop_handler(&client, drop).await.unwrap();
-            store.put("/topics/a", 1.into(), MetaOptions::None).await
-        });
-        for (watch_revision, limit, expected) in [(4, Duration::from_secs(7), false), (5, WAIT_LIMIT, true)] {
-            let is_completed = tokio::select! {
-                never = serve(&mut node, watch_revision) => never,
-                result = timeout(limit, &mut put) => result.map(|result| result.unwrap().unwrap()).is_ok(),
-            };
-            assert_eq!(is_completed, expected);
-        }
-    }
+/// Whether a put saves the progress of a subscription. Its start position has the same key, but is an object.
+fn is_subscription_cursor(key: &str, value: &Value) -> bool {
+    value.is_number() && key.starts_with("/topics/") && key.contains("/subscriptions/") && key.ends_with("/cursor")
 }

@@ -1,136 +1,52 @@
-//! Applies a broker's writes in order and at most once, across outages of any length.
+//! Applies a broker's writes at most once, across outages of any length.
 //!
-//! The nodes deduplicate retries for only a few minutes, and a late write must not replace a newer value. One task
-//! therefore sends all writes, in batches, and only one transaction is in flight:
+//! Danube creates or moves a topic with several writes, and an error leaves that work half done. So a write waits for
+//! the nodes, for longer than they deduplicate retries. One task sends all writes in batches, one at a time:
 //!
 //! ```text
-//! when       the receipt is unchanged, and each key is as the broker saw it when it started the write
-//! then       put the next serial in the receipt, and write the keys
-//! otherwise  read the receipt and the keys
+//! when   the broker's receipt is unchanged
+//! then   when        the fences and the conditions hold
+//!        then        write the keys, and put a receipt with the next serial that says "applied"
+//!        otherwise   put such a receipt that says "not applied"
+//! in either case, read the receipt
 //! ```
 //!
-//! All attempts require the same receipt, so at most one is applied, and none is applied after a later transaction. If
-//! a condition fails:
+//! All attempts require the same receipt, so at most one has an effect, and every response shows its outcome.
 //!
-//! | Serial in the receipt | Meaning                              | Action                                       |
-//! |-----------------------|--------------------------------------|----------------------------------------------|
-//! | this transaction's    | an earlier attempt was applied       | succeed                                      |
-//! | between the two       | an abandoned transaction was applied | retry                                        |
-//! | the last acknowledged | another client has written a key     | retry a recent write; a delayed write yields |
-//! | lower                 | the history has changed              | stop the broker                              |
-//!
-//! Writes that fail during an outage are batched apart from writes that wait, because a transaction is retried or
-//! abandoned as a whole. A write can overtake writes of the other kind, but never a write of the same key.
+//! A write that has waited must not undo what other brokers have done in the meantime. It is therefore *fenced* by the
+//! registration and the leadership that the broker held when the write started, and fails if one of them has ended.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
-use futures_util::future::join_all;
+use serde_json::json;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{sleep_until, timeout, Instant};
 
-use super::history::History;
+use super::batch::{choose_batch, mod_revision, Batch, Fence, Write};
+use super::history::{History, Receipt};
 use super::outage::{is_outage, retry};
-use super::receipt::receipt_serial;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::mirror::Mirror;
 use crate::mutex::lock_mutex;
-use crate::record::Record;
-use crate::transaction::{Condition, Output, Step, Transaction};
+use crate::session::random_below;
+use crate::transaction::{Condition, Outcome, Output, Step, Transaction};
+use crate::wire::unexpected_response;
 
-/// The number of queued writes. Further callers wait for a slot.
-const MAX_QUEUED_WRITES: usize = 4_096;
-/// The number of writes that leave the queue early, so that a batch can be chosen from them.
+/// The number of writes from which a batch is chosen. As many can be queued, and further callers wait.
 const MAX_BACKLOG_WRITES: usize = 512;
-/// The number of writes in a transaction. The nodes accept 128 steps.
-const MAX_BATCH_WRITES: usize = 100;
-/// A larger write gets its own transaction, so that a batch stays below the size limit of a request.
-const MAX_BATCHABLE_WRITE_BYTES: usize = 8 << 10;
-/// An idle broker writes its receipt at this interval, so that every older copy of the store lacks one of its
-/// transactions.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// After this time, a conflicting value may be newer than the write, and is not merely missing from a lagging mirror.
-const MAX_RECENT_WRITE_AGE: Duration = Duration::from_secs(2);
 
-/// What a write does while the nodes are unavailable.
+/// The result of a write. The mirror reflects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum OutagePolicy {
-    /// The write is retried until the nodes return, even if its caller is cancelled.
-    Wait,
-    /// The write is retried as with `Wait`, but its caller continues without the result.
-    Defer,
-    /// The write fails after the client's timeout. Time in the queue counts only while no transaction completes.
-    Fail,
+pub(super) enum Completion {
+    Applied,
+    ConditionFailed,
+    Allocated(u64),
 }
 
-/// Steps that are applied only if all conditions hold.
-#[derive(Debug, Default)]
-pub(super) struct ConditionalWrite {
-    pub conditions: Vec<Condition>,
-    pub steps: Vec<Step>,
-}
-
-/// Returns the step for a put of Danube, which ends the key's TTL as in the embedded store.
-pub(super) fn put_step(key: &str, value: impl Into<Vec<u8>>) -> Step {
-    Step::put(key, value).keep_lease(false)
-}
-
-/// The result of a write that reached the store.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct WriteCompletion {
-    /// False if a condition failed, or if the write yielded to a newer value.
-    pub is_applied: bool,
-    pub revision: u64,
-}
-
-/// What the caller of a deferred write gets: no error, and no revision to wait for.
-const DEFERRED_COMPLETION: WriteCompletion = WriteCompletion {
-    is_applied: true,
-    revision: 0,
-};
-
-type Responder = oneshot::Sender<Result<WriteCompletion>>;
-
-/// A put, or a delete if there is no value.
-struct KeyWrite {
-    key: String,
-    value: Option<Vec<u8>>,
-    /// The key's `mod_revision` at `seen_revision`, or 0 if the key did not exist.
-    mod_revision: u64,
-    seen_revision: u64,
-    started_at: Instant,
-    outage_policy: OutagePolicy,
-    responder: Responder,
-}
-
-impl KeyWrite {
-    fn can_be_batched(&self) -> bool {
-        let size_bytes = 3 * self.key.len() + self.value.as_ref().map_or(0, Vec::len);
-        size_bytes <= MAX_BATCHABLE_WRITE_BYTES
-    }
-
-    fn fails_in_outage(&self) -> bool {
-        self.outage_policy == OutagePolicy::Fail
-    }
-
-    /// Whether the caller has given up on a write that must not outlast it.
-    fn is_abandoned(&self) -> bool {
-        self.fails_in_outage() && self.responder.is_closed()
-    }
-
-    fn step(&self) -> Step {
-        match &self.value {
-            Some(value) => put_step(&self.key, value.clone()),
-            None => Step::delete(&self.key),
-        }
-    }
-}
-
-enum QueuedWrite {
-    Key(KeyWrite),
-    Conditional(ConditionalWrite, Responder),
+struct QueuedWrite {
+    write: Write,
+    responder: oneshot::Sender<Result<Completion>>,
 }
 
 /// Submits writes to the background task, which exits when the last clone is dropped or the broker is stopped.
@@ -139,380 +55,254 @@ pub(super) struct Writer {
     queue: mpsc::Sender<QueuedWrite>,
     mirror: Mirror,
     history: Arc<History>,
+    fences: Arc<Mutex<Vec<Fence>>>,
     is_in_outage: watch::Receiver<bool>,
-    last_commit_at: Arc<Mutex<Instant>>,
-    /// A write with [`OutagePolicy::Fail`] fails if no transaction completes for this long: one request timeout for the
-    /// transaction in flight, and one for its own.
-    time_limit: Duration,
 }
 
 impl Writer {
-    pub fn start(client: &Client, mirror: &Mirror, history: &Arc<History>) -> Writer {
-        let (queue, writes) = mpsc::channel(MAX_QUEUED_WRITES);
+    pub fn start(client: &Client, mirror: &Mirror, history: &Arc<History>) -> Result<Writer> {
+        let (queue, writes) = mpsc::channel(MAX_BACKLOG_WRITES);
         let (outage_sender, is_in_outage) = watch::channel(false);
-        let last_commit_at = Arc::new(Mutex::new(Instant::now()));
-
+        let receipt = mirror.get(&history.receipt_key)?;
         let task = WriterTask {
             client: client.clone(),
             mirror: mirror.clone(),
             history: history.clone(),
-            serial: 0,
-            receipt_revision: 0,
-            outage_ended_at: None,
+            process_id: random_below(u64::MAX),
+            serial: Receipt::from_record(receipt.as_deref()).serial,
+            receipt_revision: mod_revision(receipt.as_deref()),
+            has_own_receipt: false,
             is_in_outage: outage_sender,
-            last_commit_at: last_commit_at.clone(),
-            own_writes: HashMap::new(),
         };
         tokio::spawn(async move {
             let history = task.history.clone();
-            let mirror = task.mirror.clone();
-            tokio::select! {
-                biased;
-                _ = history.wait_for_stop() => {}
-                () = history.monitor(mirror) => {}
-                () = task.run(writes) => {}
-            }
+            let monitor = history.monitor(task.mirror.clone());
+            let work = async {
+                tokio::select! {
+                    () = monitor => Ok(()),
+                    () = task.run(writes) => Ok(()),
+                }
+            };
+            history.run_unless_stopped(work).await
         });
 
-        Writer {
+        Ok(Writer {
             queue,
             mirror: mirror.clone(),
             history: history.clone(),
+            fences: Arc::default(),
             is_in_outage,
-            last_commit_at,
-            time_limit: 2 * client.0.timeout,
-        }
+        })
     }
 
-    /// Puts a value, or deletes the key if there is none.
-    pub async fn write(
-        &self,
-        key: &str,
-        value: Option<Vec<u8>>,
-        outage_policy: OutagePolicy,
-    ) -> Result<WriteCompletion> {
-        let started_at = Instant::now();
-        let seen_revision = self.mirror.revision();
-        let mod_revision = self.mirror.get(key)?.map_or(0, |record| record.mod_revision);
-        let write = |responder| {
-            QueuedWrite::Key(KeyWrite {
-                key: key.to_owned(),
-                value,
-                mod_revision,
-                seen_revision,
-                started_at,
-                outage_policy,
-                responder,
+    /// Fences later writes with a key that the broker has just written, for as long as that key exists.
+    pub fn add_fence(&self, fence: Fence) {
+        let mut fences = lock_mutex(&self.fences);
+        fences.retain(|other| other.key != fence.key && other.is_held(&self.mirror));
+        fences.push(fence);
+    }
+
+    /// Applies a write unless the broker loses what it holds now. Returns whether the conditions held.
+    pub async fn write(&self, mut write: Write) -> Result<bool> {
+        write.fences.clone_from(&lock_mutex(&self.fences));
+        write.fences.retain(|fence| fence.is_held(&self.mirror));
+        Ok(self.submit(write).await? == Completion::Applied)
+    }
+
+    /// Applies a write as it is. If the future is dropped before the write is sent, it has no effect.
+    pub async fn submit(&self, write: Write) -> Result<Completion> {
+        let (responder, response) = oneshot::channel();
+        let completion = async {
+            // If the task has exited, the responder is dropped.
+            let _ = self.queue.send(QueuedWrite { write, responder }).await;
+            response.await.unwrap_or_else(|_| {
+                self.history.ensure_running()?;
+                Err(Error::Uncertain("the broker's runtime is shutting down".to_owned()))
             })
         };
-        self.submit(write, outage_policy).await
+        self.history.run_unless_stopped(completion).await
     }
 
-    /// Runs a conditional write. It fails during an outage.
-    pub async fn transact(&self, write: ConditionalWrite) -> Result<WriteCompletion> {
-        let write = |responder| QueuedWrite::Conditional(write, responder);
-        self.submit(write, OutagePolicy::Fail).await
-    }
-
-    async fn submit(
-        &self,
-        write: impl FnOnce(Responder) -> QueuedWrite,
-        outage_policy: OutagePolicy,
-    ) -> Result<WriteCompletion> {
-        let (responder, response) = oneshot::channel();
-        let completion = self.history.run_unless_stopped(async {
-            // If the task has exited, the responder is dropped.
-            let _ = self.queue.send(write(responder)).await;
-            let mut is_in_outage = self.is_in_outage.clone();
-            let response = tokio::select! {
-                biased;
-                response = response => response,
-                Ok(_) = is_in_outage.wait_for(|value| *value), if outage_policy == OutagePolicy::Defer => {
-                    return Ok(DEFERRED_COMPLETION);
-                }
-            };
-            response.unwrap_or_else(|_| {
-                self.history.ensure_running()?;
-                let message = "the metadata writer stopped because its Tokio runtime was shut down";
-                Err(Error::Fatal(message.to_owned()))
-            })
-        });
-
-        match outage_policy {
-            OutagePolicy::Wait | OutagePolicy::Defer => completion.await,
-            OutagePolicy::Fail => tokio::select! {
-                biased;
-                result = completion => result,
-                () = self.wait_for_stall() => Err(Error::Uncertain(format!(
-                    "no metadata write has completed for {} ms; this write may have been applied",
-                    self.time_limit.as_millis()
-                ))),
-            },
-        }
-    }
-
-    /// Returns when no transaction has completed for the time limit, counted from this call at the earliest.
-    async fn wait_for_stall(&self) {
-        let mut progress_at = Instant::now();
-        loop {
-            sleep_until(progress_at + self.time_limit).await;
-            let last_commit_at = *lock_mutex(&self.last_commit_at);
-            if last_commit_at <= progress_at {
-                return;
-            }
-            progress_at = last_commit_at;
-        }
+    /// Returns while the transaction in flight has a failed attempt.
+    pub async fn wait_for_outage(&self) {
+        let mut is_in_outage = self.is_in_outage.clone();
+        // If the task has exited, writes fail too.
+        let _ = is_in_outage.wait_for(|is_in_outage| *is_in_outage).await;
     }
 }
 
-/// The task's last write of a key.
-struct OwnWrite {
-    revision: u64,
-    /// 0 after a delete.
-    mod_revision: u64,
-    completed_at: Instant,
+/// The result of a transaction.
+struct Commit {
+    is_applied: bool,
+    /// The next allocated ID by counter. It is empty if the response was lost.
+    next_ids: BTreeMap<String, u64>,
 }
 
 struct WriterTask {
     client: Client,
     mirror: Mirror,
     history: Arc<History>,
-    /// The serial of the newest transaction, whether or not it was applied.
+    process_id: u64,
+    /// The highest serial that was sent or found in the receipt.
     serial: u64,
-    /// The `mod_revision` of the receipt, or 0 before the first transaction is applied.
+    /// The `mod_revision` of the receipt.
     receipt_revision: u64,
-    /// Whether the last attempt failed because the nodes were unavailable.
+    /// Whether this process has replaced the receipt of the broker's previous process.
+    has_own_receipt: bool,
     is_in_outage: watch::Sender<bool>,
-    outage_ended_at: Option<Instant>,
-    last_commit_at: Arc<Mutex<Instant>>,
-    /// The writes that a queued write may not have seen in the mirror. They are no conflict, because they are older.
-    own_writes: HashMap<String, OwnWrite>,
 }
 
 impl WriterTask {
     async fn run(mut self, mut queue: mpsc::Receiver<QueuedWrite>) {
         let mut backlog = VecDeque::new();
         loop {
-            if backlog.is_empty() && queue.is_empty() {
-                self.forget_mirrored_writes();
+            if backlog.is_empty() {
+                let Some(write) = queue.recv().await else { return };
+                backlog.push_back(write);
+            }
+            let free_slots = MAX_BACKLOG_WRITES - backlog.len();
+            backlog.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(free_slots));
+            backlog.retain(|queued| !queued.responder.is_closed());
+
+            let mut choices = choose_batch(backlog.iter().map(|queued| &queued.write)).into_iter();
+            let (chosen, others): (VecDeque<_>, _) = backlog.into_iter().partition(|_| choices.next() == Some(true));
+            backlog = others;
+            self.complete(chosen.into()).await;
+        }
+    }
+
+    /// Responds to all these writes. A conflict settles some of them, and the others are sent again.
+    async fn complete(&mut self, mut writes: Vec<QueuedWrite>) {
+        while !writes.is_empty() {
+            // A write that the mirror contradicts is left out but not yet settled, because the mirror may lag.
+            let mut batch = Batch::default();
+            let mut is_included = Vec::new();
+            for QueuedWrite { write, .. } in &writes {
+                let conditions = write.evaluate(&self.mirror).ok().flatten();
+                is_included.push(conditions.is_some());
+                if let Some(conditions) = conditions {
+                    batch.add(write, conditions);
+                }
             }
 
-            let first_write = match backlog.pop_front() {
-                Some(write) => Ok(Some(write)),
-                None => timeout(HEARTBEAT_INTERVAL, queue.recv()).await,
+            let mut commit = match self.commit(&batch).await {
+                Ok(commit) => commit,
+                Err(error) => return self.fail(writes, error).await,
             };
-            match first_write {
-                Ok(Some(QueuedWrite::Key(first_write))) => {
-                    let free_slots = MAX_BACKLOG_WRITES - backlog.len();
-                    backlog.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(free_slots));
-                    self.write_batch(take_batch(first_write, &mut backlog)).await;
+            for (queued, is_included) in std::mem::take(&mut writes).into_iter().zip(is_included) {
+                match self.settle(&queued.write, is_included, &mut commit).transpose() {
+                    Some(result) => drop(queued.responder.send(result)),
+                    None => writes.push(queued),
                 }
-                Ok(Some(QueuedWrite::Conditional(write, mut responder))) => {
-                    let result = tokio::select! {
-                        biased;
-                        () = responder.closed() => continue,
-                        result = self.commit(&write, &[], OutagePolicy::Fail) => result,
-                    };
-                    let _ = responder.send(result.map(|(completion, _)| completion));
-                }
-                Ok(None) => return,
-                Err(_) if self.receipt_revision == 0 => {}
-                // A failed heartbeat is followed by the next one.
-                Err(_) => drop(self.commit(&ConditionalWrite::default(), &[], OutagePolicy::Fail).await),
             }
         }
     }
 
-    /// Keeps the recent writes too, because a caller may be between its read of the mirror and the queue.
-    fn forget_mirrored_writes(&mut self) {
-        let mirror_revision = self.mirror.revision();
-        self.own_writes.retain(|_, own_write| {
-            own_write.revision > mirror_revision || own_write.completed_at.elapsed() < MAX_RECENT_WRITE_AGE
-        });
+    /// Returns the result of a write, or `None` if it must be sent again.
+    fn settle(&self, write: &Write, is_included: bool, commit: &mut Commit) -> Result<Option<Completion>> {
+        if let Some(counter) = &write.counter {
+            let Some(next_id) = commit.next_ids.get_mut(counter) else {
+                return Ok(None);
+            };
+            *next_id += 1;
+            return Ok(Some(Completion::Allocated(*next_id - 1)));
+        }
+        if is_included && commit.is_applied {
+            return Ok(Some(Completion::Applied));
+        }
+        // The mirror has reached a revision from after the start of the write, so a failure is linearizable.
+        let has_failed = write.evaluate(&self.mirror)?.is_none();
+        Ok(has_failed.then_some(Completion::ConditionFailed))
     }
 
-    async fn write_batch(&mut self, mut batch: Vec<KeyWrite>) {
-        for write in &mut batch {
-            let own_write = self.own_writes.get(&write.key);
-            if let Some(own_write) = own_write.filter(|own_write| own_write.revision > write.seen_revision) {
-                write.mod_revision = own_write.mod_revision;
-                write.seen_revision = own_write.revision;
+    async fn fail(&mut self, writes: Vec<QueuedWrite>, error: Error) {
+        let can_have_one_cause = writes.len() > 1 && matches!(error, Error::Rejected(..));
+        for queued in writes {
+            if can_have_one_cause && self.history.ensure_running().is_ok() {
+                // An invalid write, such as one with a long key, must not fail the others.
+                Box::pin(self.complete(vec![queued])).await;
+            } else {
+                let _ = queued.responder.send(Err(error.clone()));
             }
         }
+    }
 
+    /// Runs a batch as one transaction, and waits until the mirror reflects it.
+    async fn commit(&mut self, batch: &Batch) -> Result<Commit> {
         loop {
-            batch.retain(|write| !write.is_abandoned());
-            let Some(outage_policy) = batch.first().map(|write| write.outage_policy) else {
-                return;
+            self.serial += 1;
+            let position = self.history.position();
+            let mut outcome = self.send(&self.build_transaction(batch)?).await?;
+            let Some(Output::Read(record)) = outcome.outputs.pop() else {
+                return Err(unexpected_response());
             };
+            let receipt = Receipt::from_record(record.as_ref());
+            self.history.check(position, outcome.revision, receipt)?;
 
-            let unchanged_condition = |write: &KeyWrite| Condition::mod_revision(&write.key, write.mod_revision);
-            let writes = ConditionalWrite {
-                conditions: batch.iter().map(unchanged_condition).collect(),
-                steps: batch.iter().map(KeyWrite::step).collect(),
-            };
-            let reads: Vec<Step> = batch.iter().map(|write| Step::get(&write.key)).collect();
-
-            let abandonment = join_all(batch.iter_mut().map(|write| write.responder.closed()));
-            let result = tokio::select! {
-                biased;
-                _ = abandonment, if outage_policy == OutagePolicy::Fail => return,
-                result = self.commit(&writes, &reads, outage_policy) => result,
-            };
-
-            match result {
-                Ok((completion, _)) if completion.is_applied => {
-                    for write in batch {
-                        self.complete_write(write, completion);
-                    }
-                    return;
-                }
-                Ok((completion, records)) => {
-                    let writes_with_records = batch.into_iter().zip(records);
-                    batch = writes_with_records
-                        .filter_map(|(write, record)| self.resolve_conflict(write, record, completion.revision))
-                        .collect();
-                }
-                Err(error) if batch.len() == 1 || is_outage(&error) => {
-                    for write in batch.drain(..) {
-                        let _ = write.responder.send(Err(error.clone()));
-                    }
-                }
-                // One invalid write must not fail the others.
-                Err(_) => {
-                    for write in batch.drain(..) {
-                        Box::pin(self.write_batch(vec![write])).await;
-                    }
-                }
+            let is_own_receipt = receipt.process_id == self.process_id;
+            if self.has_own_receipt && !is_own_receipt {
+                return Err(self.history.stop("another process has started with its broker ID"));
             }
-        }
-    }
-
-    fn complete_write(&mut self, write: KeyWrite, completion: WriteCompletion) {
-        let own_write = OwnWrite {
-            revision: completion.revision,
-            mod_revision: if write.value.is_some() { completion.revision } else { 0 },
-            completed_at: Instant::now(),
-        };
-        self.own_writes.insert(write.key, own_write);
-        let _ = write.responder.send(Ok(completion));
-    }
-
-    /// Returns the write if it should be retried. `current` is the key's record at `revision`.
-    fn resolve_conflict(&self, mut write: KeyWrite, current: Option<Record>, revision: u64) -> Option<KeyWrite> {
-        let mod_revision = current.as_ref().map_or(0, |record| record.mod_revision);
-        let is_conflict = mod_revision != write.mod_revision;
-        let has_outlasted_outage = self.outage_ended_at > Some(write.started_at);
-        let is_delayed = write.started_at.elapsed() > MAX_RECENT_WRITE_AGE || has_outlasted_outage;
-        let should_yield = is_conflict && is_delayed;
-        if !should_yield {
-            write.mod_revision = mod_revision;
-            write.seen_revision = revision;
-            return Some(write);
-        }
-
-        let is_applied = current.map(|record| record.value) == write.value;
-        let _ = write.responder.send(Ok(WriteCompletion { is_applied, revision }));
-        None
-    }
-
-    /// Runs one transaction with the next serial. Also returns the results of `reads` if a condition of `write` fails.
-    async fn commit(
-        &mut self,
-        write: &ConditionalWrite,
-        reads: &[Step],
-        outage_policy: OutagePolicy,
-    ) -> Result<(WriteCompletion, Vec<Option<Record>>)> {
-        self.serial += 1;
-        let receipt = &self.history.receipt;
-        loop {
-            self.history.ensure_running()?;
-            let unchanged_condition = Condition::mod_revision(&receipt.key, self.receipt_revision);
-            let transaction = Transaction::when(write.conditions.iter().cloned().chain([unchanged_condition]))
-                .then([receipt.put_step(self.serial)])
-                .then(write.steps.iter().cloned())
-                .otherwise([Step::get(&receipt.key)])
-                .otherwise(reads.iter().cloned());
-
-            let mirror_revision = self.mirror.revision();
-            let should_retry = |error: &Error| {
-                if is_outage(error) {
-                    self.is_in_outage.send_replace(true);
-                }
-                is_outage(error) && outage_policy != OutagePolicy::Fail
-            };
-            let outcome = retry("write metadata", should_retry, || self.client.transact(&transaction)).await?;
-            *lock_mutex(&self.last_commit_at) = Instant::now();
-            if self.is_in_outage.send_replace(false) {
-                self.outage_ended_at = Some(Instant::now());
-            }
-
-            let mut outputs = outcome.outputs.into_iter();
-            let (serial, revision) = match outputs.next() {
-                Some(Output::Written(written)) if written.revision <= mirror_revision => {
-                    let change_evidence = format!(
-                        "its revision has gone back from {mirror_revision} to {}",
-                        written.revision
-                    );
-                    return Err(self.history.report_history_change(&change_evidence));
-                }
-                Some(Output::Written(written)) => (self.serial, written.revision),
-                output => {
-                    let record = output.and_then(into_record);
-                    let serial = receipt_serial(record.as_ref());
-                    (serial, record.map_or(0, |record| record.mod_revision))
-                }
-            };
-            self.history.acknowledge_serial(serial)?;
-            let has_receipt_changed = revision != self.receipt_revision;
-            self.receipt_revision = revision;
-
-            let is_applied = serial == self.serial;
-            if has_receipt_changed && !is_applied {
-                // An abandoned transaction was applied, so the receipt's condition has failed.
+            self.has_own_receipt = is_own_receipt;
+            self.receipt_revision = mod_revision(record.as_ref());
+            if !is_own_receipt || receipt.serial != self.serial {
+                // A transaction that was given up has arrived late. It has fenced this one.
+                self.serial = self.serial.max(receipt.serial);
                 continue;
             }
-            let completion = WriteCompletion {
+
+            self.history.record_transaction(self.serial, outcome.revision);
+            self.history.save();
+            let catch_up = retry("update the metadata", is_outage, || self.mirror.wait(outcome.revision));
+            catch_up.await.map_err(|error| Error::Uncertain(error.to_string()))?;
+            return Ok(Commit {
+                is_applied: receipt.is_applied,
+                next_ids: read_allocations(batch, &outcome),
+            });
+        }
+    }
+
+    fn build_transaction(&self, batch: &Batch) -> Result<Transaction> {
+        let receipt_key = &self.history.receipt_key;
+        let put_receipt = |is_applied| {
+            let receipt = Receipt {
+                process_id: self.process_id,
+                serial: self.serial,
                 is_applied,
-                revision: if is_applied { revision } else { outcome.revision },
             };
-            return Ok((completion, outputs.map(into_record).collect()));
+            Step::put(receipt_key, json!(receipt).to_string()).keep_lease(false)
+        };
+        let allocations = batch.allocations.iter();
+        let writes = batch.step(put_receipt(true), &put_receipt(false))?;
+        Ok(
+            Transaction::when([Condition::mod_revision(receipt_key, self.receipt_revision)])
+                .then(allocations.map(|(counter, count)| Step::allocate_ids(counter, *count)))
+                .then([writes, Step::get(receipt_key)])
+                .otherwise([Step::get(receipt_key)]),
+        )
+    }
+
+    /// Sends a transaction until the nodes run or reject it.
+    async fn send(&self, transaction: &Transaction) -> Result<Outcome> {
+        let mut may_be_applied = false;
+        let should_retry = |error: &Error| {
+            may_be_applied |= !matches!(error, Error::Rejected(..));
+            self.is_in_outage.send_replace(is_outage(error));
+            is_outage(error)
+        };
+        let result = retry("write the metadata", should_retry, || self.client.transact(transaction)).await;
+        self.is_in_outage.send_replace(false);
+        match result {
+            Err(error) if may_be_applied => Err(Error::Uncertain(error.to_string())),
+            result => result,
         }
     }
 }
 
-/// Returns a batch of `first_write` and the next writes of its kind, up to the first that does not fit.
-fn take_batch(first_write: KeyWrite, backlog: &mut VecDeque<QueuedWrite>) -> Vec<KeyWrite> {
-    let mut seen_keys = HashSet::from([first_write.key.clone()]);
-    let mut batch = vec![first_write];
-    let mut overtaken_writes = Vec::new();
-    while batch[0].can_be_batched() && batch.len() < MAX_BATCH_WRITES {
-        match backlog.pop_front() {
-            Some(QueuedWrite::Key(write)) if write.fails_in_outage() != batch[0].fails_in_outage() => {
-                seen_keys.insert(write.key.clone());
-                overtaken_writes.push(QueuedWrite::Key(write));
-            }
-            Some(QueuedWrite::Key(write)) if write.can_be_batched() && !seen_keys.contains(&write.key) => {
-                seen_keys.insert(write.key.clone());
-                batch.push(write);
-            }
-            Some(write) => {
-                overtaken_writes.push(write);
-                break;
-            }
-            None => break,
-        }
-    }
-
-    for write in overtaken_writes.into_iter().rev() {
-        backlog.push_front(write);
-    }
-    batch
-}
-
-fn into_record(output: Output) -> Option<Record> {
-    match output {
-        Output::Read(record) => record,
+fn read_allocations(batch: &Batch, outcome: &Outcome) -> BTreeMap<String, u64> {
+    let first_ids = outcome.outputs.iter().filter_map(|output| match output {
+        Output::Allocated(first_id) => Some(*first_id),
         _ => None,
-    }
+    });
+    batch.allocations.keys().cloned().zip(first_ids).collect()
 }

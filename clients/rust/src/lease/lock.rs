@@ -76,7 +76,7 @@ pub(super) fn find_valid_holder<'a>(name: &str, records: impl Iterator<Item = &'
 }
 
 /// Selects the holder's record from the records under a lock's name.
-pub(crate) fn find_holder<'a>(name: &str, records: impl Iterator<Item = &'a Record>) -> Option<&'a Record> {
+fn find_holder<'a>(name: &str, records: impl Iterator<Item = &'a Record>) -> Option<&'a Record> {
     records
         .filter(|record| is_waiter(name, &record.key, record.lease))
         .min_by_key(|record| (record.create_revision, &record.key))
@@ -428,13 +428,6 @@ impl Lock {
     /// Waits until the lock is lost, and returns the cause.
     pub async fn lost(&self) -> Error {
         self.key.lost().await
-    }
-
-    /// Like [`Lock::lost`], but the future does not borrow the lock.
-    #[cfg(feature = "danube")]
-    pub(crate) fn when_lost(&self) -> impl Future<Output = Error> {
-        let key = self.key.clone();
-        async move { key.lost().await }
     }
 
     /// Runs `work` while the lock is held, and cancels it if the lock is lost.

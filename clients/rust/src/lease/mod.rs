@@ -39,8 +39,6 @@ use crate::pacing::{Pacing, LAST_TURN};
 use crate::state::{deadline_after, uptime, State};
 use crate::wire::Arguments;
 
-#[cfg(feature = "danube")]
-pub(crate) use lock::find_holder;
 pub use lock::{Lock, LockRequest};
 pub use observer::Observer;
 

@@ -7,6 +7,7 @@
 //! Readers always see a complete revision and do not wait for an update in progress. The task updates a copy of the
 //! view, which shares its unchanged parts with the original.
 
+mod listener;
 mod revisions;
 
 use std::borrow::Borrow;
@@ -28,6 +29,8 @@ use crate::io_thread::{receive_until, task_panic_error, IoThread};
 use crate::record::{Event, Kind, Record};
 use crate::state::{deadline_after, State};
 use crate::watch::{Watch, EVENTS_PER_YIELD, URGENT_PROGRESS_INTERVAL};
+use listener::net_changes;
+pub(crate) use listener::Listener;
 use revisions::Records;
 pub(crate) use revisions::Revisions;
 
@@ -98,6 +101,7 @@ pub struct MirrorRequest<'a> {
     client: &'a Client,
     prefix: &'a str,
     max_bytes: usize,
+    listener: Option<Arc<dyn Listener>>,
 }
 
 impl Client {
@@ -120,6 +124,7 @@ impl Client {
             client: self,
             prefix,
             max_bytes: DEFAULT_MAX_BYTES,
+            listener: None,
         }
     }
 }
@@ -144,6 +149,7 @@ impl<'a> MirrorRequest<'a> {
             view,
             progress_request_signal: progress_request_signal.clone(),
             revision_sender,
+            listener: self.listener,
         };
 
         let load_job = || async move {
@@ -365,6 +371,7 @@ struct Updater {
     progress_request_signal: Arc<Notify>,
     /// See `revisions`.
     revision_sender: Option<mpsc::Sender<Records>>,
+    listener: Option<Arc<dyn Listener>>,
 }
 
 impl Updater {
@@ -519,13 +526,26 @@ impl Updater {
         let watch = watch_request.await?;
         view.disconnected_at = Some(disconnected_at.unwrap_or_else(Instant::now));
         self.send_revision(&view).await;
+        let mut events = Vec::new();
+        if let Some(listener) = &self.listener {
+            listener.verify().await?;
+            events = net_changes(&self.view.borrow(), &view);
+        }
         let old_record_count = self.view.borrow().entries.len();
-        self.publish_view(view, old_record_count);
+        self.publish_view(view, old_record_count, events);
         Ok(watch)
     }
 
     async fn apply_events(&mut self, events: Vec<Event>, revision: u64, is_connected_to_node: bool) -> Result<()> {
         let mut view = self.view.borrow().clone();
+        let mut listener_events = Vec::new();
+        if let Some(listener) = &self.listener {
+            if view.disconnected_at.is_some() && is_connected_to_node {
+                listener.verify().await?;
+            }
+            listener_events.clone_from(&events);
+        }
+
         let event_count = events.len();
         let mut events = events.into_iter().enumerate().peekable();
         while let Some((index, event)) = events.next() {
@@ -552,7 +572,7 @@ impl Updater {
         } else {
             view.disconnected_at.get_or_insert_with(Instant::now);
         }
-        self.publish_view(view, event_count);
+        self.publish_view(view, event_count, listener_events);
         Ok(())
     }
 
@@ -564,8 +584,12 @@ impl Updater {
     }
 
     /// Publishes a view. `replaced_count` is an upper bound on the number of old records that it no longer contains.
-    fn publish_view(&self, view: View, replaced_count: usize) {
+    fn publish_view(&self, view: View, replaced_count: usize, listener_events: Vec<Event>) {
+        let revision = view.revision;
         let old_view = self.view.send_replace(view);
+        if let Some(listener) = &self.listener {
+            listener.deliver(revision, listener_events);
+        }
         if replaced_count > EVENTS_PER_YIELD {
             // Freeing many records is slow and would block the runtime.
             tokio::task::spawn_blocking(move || drop(old_view));

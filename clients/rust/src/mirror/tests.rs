@@ -130,6 +130,7 @@ async fn applying_a_large_revision_yields_to_other_tasks() {
         view: watch::channel(View::default()).0,
         progress_request_signal: Arc::default(),
         revision_sender: None,
+        listener: None,
     };
     let mut rows = Fields::from_values((0..EVENT_COUNT).map(|index| put(&format!("/a{index}"), 5, 1)).collect());
     let events = std::iter::from_fn(|| Event::read(rows.read_array().unwrap()?, BinaryKeys::Fail).unwrap()).collect();

@@ -3,7 +3,7 @@
 //! The nodes of a cluster run as `danube-raft node start`. A single node runs in the threads of one process, which a
 //! client cannot tell apart, and which needs less CPU time. Nodes and commands are forks of
 //! `tests/support/nodes/rust_launcher.py` in the repository, which imports the Python modules once.
-#![cfg_attr(not(feature = "migrate"), allow(dead_code))]
+#![cfg_attr(not(feature = "danube"), allow(dead_code))]
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Shutdown, TcpListener};
@@ -167,11 +167,6 @@ impl Node {
 
     pub fn restart(&mut self) {
         self.start();
-    }
-
-    /// Adds a command-line option for the next start.
-    pub fn add_option(&mut self, option: String) {
-        self.arguments.push(option);
     }
 
     fn wait(&mut self) {

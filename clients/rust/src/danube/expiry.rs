@@ -1,0 +1,85 @@
+//! Keys with a TTL, which Danube uses for the brokers' registrations.
+//!
+//! An expired registration makes Danube move that broker's topics, which leaves messages on its disk behind. The nodes'
+//! own TTLs would run while no broker can renew: when all brokers are stopped or partitioned, or the store is full. So,
+//! as in the embedded store, the leading broker deletes expired keys, and its clock counts only time in which it can
+//! write.
+//!
+//! Invariant: **a key expires only after one leader has kept writing for the key's whole TTL without seeing a renewal.**
+//!
+//! A put with a TTL also writes a *TTL record*, which applies until the key has a later revision.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use serde_json::{json, Value};
+use tokio::time::sleep;
+
+use super::batch::{mod_revision, Expectation, Mutation, Write};
+use super::key_space::TTLS_PREFIX;
+use super::store::Store;
+use crate::error::Result;
+use crate::record::Record;
+
+/// The clock advances by this time after each write of the leader, however long that write took.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Returns the mutations of a put with a TTL.
+pub(super) fn put_with_ttl(stored_key: &str, value: &Value, ttl: Duration) -> Vec<Mutation> {
+    let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+    vec![
+        Mutation::put(stored_key, value),
+        Mutation::put(format!("{TTLS_PREFIX}{stored_key}"), &json!(ttl_ms)),
+    ]
+}
+
+/// Deletes expired keys until the future is dropped.
+pub(super) async fn expire_keys(store: &Store) {
+    // The age of each TTL record, by its key and revision.
+    let mut ages = HashMap::new();
+    loop {
+        sleep(TICK).await;
+        if let Err(error) = tick(store, &mut ages).await {
+            tracing::warn!("failed to expire keys: {error}");
+        }
+    }
+}
+
+async fn tick(store: &Store, ages: &mut HashMap<(String, u64), Duration>) -> Result<()> {
+    if store.mirror.first(TTLS_PREFIX)?.is_none() {
+        return Ok(());
+    }
+    // This write also brings the mirror up to date.
+    store.writer.write(Write::default()).await?;
+
+    let old_ages = std::mem::take(ages);
+    for ttl_record in store.mirror.range(TTLS_PREFIX)? {
+        let renewal = (ttl_record.key.clone(), ttl_record.mod_revision);
+        let age = old_ages.get(&renewal).map_or(Duration::ZERO, |age| *age + TICK);
+        ages.insert(renewal, age);
+        if serde_json::from_slice(&ttl_record.value).is_ok_and(|ttl_ms| age >= Duration::from_millis(ttl_ms)) {
+            expire(store, &ttl_record).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn expire(store: &Store, ttl_record: &Record) -> Result<()> {
+    let key = &ttl_record.key[TTLS_PREFIX.len()..];
+    let key_revision = mod_revision(store.mirror_for(key).await?.get(key)?.as_deref());
+    let mut write = Write {
+        conditions: vec![
+            (key.to_owned(), Expectation::ModRevision(key_revision)),
+            (
+                ttl_record.key.clone(),
+                Expectation::ModRevision(ttl_record.mod_revision),
+            ),
+        ],
+        mutations: vec![Mutation::delete(&ttl_record.key)],
+        ..Write::default()
+    };
+    if key_revision <= ttl_record.mod_revision {
+        write.mutations.push(Mutation::delete(key));
+    }
+    store.writer.write(write).await.map(drop)
+}
