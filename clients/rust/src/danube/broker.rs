@@ -11,7 +11,7 @@ use super::batch::{mod_revision, Expectation, Write};
 use super::directory::{read_broker_id, Directory, BROKER_ID_FILE};
 use super::history::{History, Receipt};
 use super::import::check_is_imported;
-use super::key_space::{DANUBE_BROKERS_PREFIX, IMPORT_KEY, ROOT_PREFIX};
+use super::key_space::{DANUBE_BROKERS_PREFIX, IMPORT_KEY, MEMBERS_PREFIX, ROOT_PREFIX};
 use super::leadership::Leadership;
 use super::members::{Members, Role};
 use super::outage::{is_outage, retry};
@@ -90,6 +90,10 @@ impl Broker {
         if saved_id.is_some() && saved_position.is_none() {
             check_is_known(&store.mirror, broker_id, path)?;
         }
+        let members = Members(store.clone());
+        if let Some(mode) = directory.read_mode()?.filter(|mode| mode != "cluster") {
+            check_is_alone(&members, broker_id, &mode)?;
+        }
 
         // The receipt comes before the files, so that a crash never leaves an ID that the store does not know.
         let import_revision = mod_revision(import_record.as_deref());
@@ -109,7 +113,7 @@ impl Broker {
         let candidate = leadership.clone();
         Ok(Broker {
             is_restart: saved_id.is_some(),
-            members: Members(store.clone()),
+            members,
             campaign: tokio::spawn(async move { candidate.campaign().await }).abort_handle(),
             store,
             leadership,
@@ -182,6 +186,18 @@ fn check_is_known(mirror: &Mirror, broker_id: u64, path: &Path) -> Result<()> {
         "broker {broker_id} has run before, but the metadata store has no record of it. Check DANUBE_RAFT_ENDPOINTS and \
          the nodes' volumes. To start as a new broker, delete {}",
         path.join(BROKER_ID_FILE).display()
+    )))
+}
+
+/// A standalone or edge broker takes all topics for its own, and would assign none if it led a cluster.
+fn check_is_alone(members: &Members, broker_id: u64, mode: &str) -> Result<()> {
+    let voters = members.membership().voters;
+    let Some(other_id) = voters.iter().find(|id| **id != broker_id) else {
+        return Ok(());
+    };
+    Err(refusal(&format!(
+        "in the mode {mode}, it needs a store of its own, but broker {other_id} uses this one. Use Danube's own build, \
+         or other nodes. If this broker replaces that one, delete the key {MEMBERS_PREFIX}{other_id}"
     )))
 }
 

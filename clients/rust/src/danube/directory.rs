@@ -5,6 +5,8 @@
 //! raft-log.redb      the embedded store, if the broker has used it; never changed here
 //! danube-raft.json   the broker's `Position` in the history of the store
 //! ```
+//!
+//! The parent directory has `danube-node.json`, in which Danube records the broker's mode.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -18,6 +20,7 @@ use crate::error::{Error, Reason, Result};
 
 pub(super) const BROKER_ID_FILE: &str = "node_id";
 pub(super) const EMBEDDED_LOG_FILE: &str = "raft-log.redb";
+const MODE_FILE: &str = "danube-node.json";
 const POSITION_FILE: &str = "danube-raft.json";
 /// The position is padded to this size, so that an update replaces one sector and needs no disk space.
 const POSITION_BYTES: usize = 128;
@@ -65,6 +68,12 @@ impl Directory {
 
     pub fn read_position(&self) -> Result<Option<Position>> {
         read_json(&self.position_path())
+    }
+
+    /// Returns `cluster`, `standalone` or `edge`, if Danube has recorded the mode.
+    pub fn read_mode(&self) -> Result<Option<String>> {
+        let record: Option<serde_json::Value> = read_json(&self.path.with_file_name(MODE_FILE))?;
+        Ok(record.and_then(|record| Some(record["mode"].as_str()?.to_owned())))
     }
 
     pub fn write_broker_id(&self, broker_id: u64) -> Result<()> {

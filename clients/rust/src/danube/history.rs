@@ -10,11 +10,13 @@
 //! ```
 //!
 //! Every request carries the cluster ID, and every transaction depends on the receipt. The broker also checks the
-//! position when it starts, and before its mirror takes changes from a new connection.
+//! position when it starts, and before its mirror takes changes from a new connection. A restore arrives on the old
+//! connection, as a change that takes the receipt back.
 
 use std::fmt;
 use std::future::{pending, Future};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock};
 
 use serde::{Deserialize, Serialize};
@@ -28,7 +30,7 @@ use crate::consistency::Consistency;
 use crate::error::{Error, Reason, Result};
 use crate::mirror::Mirror;
 use crate::mutex::lock_mutex;
-use crate::record::Record;
+use crate::record::{Event, Record};
 
 pub(super) type StopHandler = Box<dyn FnOnce(&Error) + Send>;
 
@@ -61,6 +63,8 @@ pub(super) struct History {
     pub receipt_key: String,
     client: Client,
     position: Mutex<Position>,
+    /// The highest serial that the mirror has shown in the receipt. It can lag behind the position.
+    mirrored_serial: AtomicU64,
     position_path: PathBuf,
     /// Unset until the broker has passed the checks of its start.
     position_file: OnceLock<PositionFile>,
@@ -91,6 +95,7 @@ impl History {
             receipt_key: Receipt::key(broker_id),
             client: client.clone(),
             position: Mutex::new(saved_position.unwrap_or_default()),
+            mirrored_serial: AtomicU64::new(0),
             position_path,
             position_file: OnceLock::new(),
             stop_error: SetOnce::new(),
@@ -146,7 +151,19 @@ impl History {
         Err(self.stop_for_other_history(&evidence))
     }
 
-    pub fn record_revision(&self, revision: u64) {
+    /// Checks and records the mirror's changes up to `revision`.
+    pub fn record_changes(&self, revision: u64, events: &[Event]) -> Result<()> {
+        for event in events.iter().filter(|event| event.record.key == self.receipt_key) {
+            let serial = Receipt::from_record(Some(&event.record)).serial;
+            if serial < self.mirrored_serial.fetch_max(serial, Ordering::Relaxed) {
+                return Err(self.stop_for_other_history("a restore has undone transactions of the broker"));
+            }
+        }
+        self.record_revision(revision);
+        Ok(())
+    }
+
+    fn record_revision(&self, revision: u64) {
         let mut position = lock_mutex(&self.position);
         position.revision = position.revision.max(revision);
     }

@@ -29,8 +29,10 @@ pub(super) const TTLS_PREFIX: &str = "/danube-raft/brokers/ttls/";
 pub(super) const IMPORT_KEY: &str = "/danube-raft/brokers/import";
 /// Followed by a number. The value lists the keys that one transaction of an incomplete import has created.
 pub(super) const IMPORT_BATCHES_PREFIX: &str = "/danube-raft/brokers/import/";
-/// Danube's own record of each broker that has run, followed by the broker's ID and `/state`.
+/// Danube's own records, followed by `BROKER/state` or by `BROKER/NAMESPACE/TOPIC`.
 pub(super) const DANUBE_BROKERS_PREFIX: &str = "/cluster/brokers/";
+/// Danube's own records, followed by `NAMESPACE/TOPIC`.
+const UNASSIGNED_PREFIX: &str = "/cluster/unassigned/";
 
 /// Followed by a key whose own name is reserved.
 const ESCAPE_PREFIX: &str = "/danube-raft/brokers/escaped/";
@@ -90,6 +92,12 @@ pub(super) fn escaped_prefix(prefix: &str) -> Option<String> {
         return None;
     }
     Some(escaped_prefix)
+}
+
+/// Whether a key says which broker has a topic, or that a topic is waiting for one.
+pub(super) fn is_placement(key: &str) -> bool {
+    let is_assignment = |remainder: &str| remainder.splitn(3, '/').count() == 3;
+    key.strip_prefix(DANUBE_BROKERS_PREFIX).is_some_and(is_assignment) || key.starts_with(UNASSIGNED_PREFIX)
 }
 
 /// Returns the prefix that the mirror loads for a stored key or prefix: `a/` for `a/b/c`.

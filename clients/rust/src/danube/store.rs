@@ -52,7 +52,7 @@ impl Entry {
 ///
 /// # Errors
 /// Every operation fails once the broker is stopped. A write also fails if the nodes reject it, or if the broker loses
-/// its registration or its leadership while the write waits.
+/// its registration while the write waits. The placement of a topic also fails if the broker loses the lead.
 #[derive(Clone, Debug)]
 pub struct Store {
     pub(super) client: Client,
@@ -111,7 +111,7 @@ impl Store {
         let write = self.transact(Vec::new(), vec![(key.to_owned(), Some(value))]);
         tokio::select! {
             biased;
-            // A subscription delivers no messages while it saves its cursor, and saves it again after an error.
+            // A subscription delivers no messages while it saves its cursor. An old cursor only causes redelivery.
             () = self.writer.wait_for_outage(), if is_cursor => {
                 Err(Error::Uncertain(format!("cannot save {key} while the nodes are unavailable")))
             }

@@ -76,7 +76,10 @@ impl Listener for Watches {
     }
 
     fn deliver(&self, revision: u64, events: Vec<Event>) {
-        self.history.record_revision(revision);
+        if self.history.record_changes(revision, &events).is_err() || self.history.ensure_running().is_err() {
+            return;
+        }
+
         let mut senders = lock_mutex(&self.senders);
         senders.retain(|(_, sender)| sender.receiver_count() > 0);
         for Event { kind, record, .. } in &events {

@@ -14,7 +14,8 @@
 //! All attempts require the same receipt, so at most one has an effect, and every response shows its outcome.
 //!
 //! A write that has waited must not undo what other brokers have done in the meantime. It is therefore *fenced* by the
-//! registration and the leadership that the broker held when the write started, and fails if one of them has ended.
+//! registration that the broker held when the write started, and fails once that has expired. The leadership fences
+//! only the placement of topics, because a short partition ends it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -24,6 +25,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::batch::{choose_batch, mod_revision, Batch, Fence, Write};
 use super::history::{History, Receipt};
+use super::key_space::{is_placement, LEADER_KEY};
 use super::outage::{is_outage, retry};
 use crate::client::Client;
 use crate::error::{Error, Result};
@@ -105,7 +107,11 @@ impl Writer {
     /// Applies a write unless the broker loses what it holds now. Returns whether the conditions held.
     pub async fn write(&self, mut write: Write) -> Result<bool> {
         write.fences.clone_from(&lock_mutex(&self.fences));
-        write.fences.retain(|fence| fence.is_held(&self.mirror));
+        let is_placement = write.mutations.iter().any(|mutation| is_placement(&mutation.key));
+        let is_relevant = |fence: &Fence| is_placement || fence.key != LEADER_KEY;
+        write
+            .fences
+            .retain(|fence| is_relevant(fence) && fence.is_held(&self.mirror));
         Ok(self.submit(write).await? == Completion::Applied)
     }
 

@@ -92,6 +92,41 @@ async fn restore_of_all_keys_stops_brokers() {
 }
 
 #[tokio::test]
+async fn restore_stops_a_connected_broker_that_does_not_write() {
+    let cluster = start_node().await;
+    let broker = Broker::start(&cluster, "a").await;
+    run(&cluster, "snapshot save backup.snap");
+    broker.put("/auth/role", 1).await;
+    let mut changes = broker.watch("/auth/").await;
+
+    run(&cluster, "restore / --from backup.snap --yes");
+    assert!(broker.wait_for_stop().await.contains(OTHER_HISTORY));
+    assert_eq!(changes.next().now_or_never(), None);
+}
+
+#[tokio::test]
+async fn edge_broker_refuses_the_store_of_other_brokers() {
+    let cluster = start_node().await;
+    for (name, mode) in [("edge", "edge"), ("other", "cluster")] {
+        let directory = cluster.directory.path().join(name);
+        fs::create_dir(&directory).unwrap();
+        fs::write(directory.join("danube-node.json"), json!({"mode": mode}).to_string()).unwrap();
+    }
+    Broker::start_voter(&cluster, "edge/raft")
+        .await
+        .stop(&cluster, "edge/raft")
+        .await;
+    Broker::start(&cluster, "edge/raft")
+        .await
+        .stop(&cluster, "edge/raft")
+        .await;
+
+    let _other = Broker::start_voter(&cluster, "other/raft").await;
+    let error = Broker::try_start(&cluster, "edge/raft").await.unwrap_err();
+    assert!(error.message().contains("needs a store of its own"), "{error}");
+}
+
+#[tokio::test]
 async fn broker_refuses_a_store_that_lacks_only_what_it_has_read() {
     let mut cluster = start_node().await;
     let broker = Broker::start(&cluster, "a").await;
@@ -187,12 +222,12 @@ async fn one_process_uses_a_broker_id() {
 
 /// Runs in a child process, because it needs its own environment and exits.
 #[test]
-fn broker_without_endpoints_exits_and_names_the_variable() {
+fn stop_handler_prints_the_error_for_missing_endpoints_and_exits() {
     if std::env::var_os("IS_CHILD").is_some() {
         exit_process(&client_from_environment().unwrap_err());
     }
     let mut child = Command::new(std::env::current_exe().unwrap());
-    child.args(["--nocapture", "broker_without_endpoints_exits"]);
+    child.args(["--nocapture", "stop_handler_prints_the_error"]);
     let output = child
         .env("IS_CHILD", "1")
         .env("DANUBE_RAFT_ENDPOINTS", " ")

@@ -137,7 +137,8 @@ async fn registration_gets_its_whole_ttl_after_a_partition_of_all_brokers() {
     assert!(healed_at.elapsed() >= TTL);
 }
 
-#[tokio::test]
+/// The broker needs a thread of its own, because the commands block.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn full_store_expires_no_registration() {
     let cluster = start_node().await;
     let client = cluster.client();
@@ -179,23 +180,28 @@ async fn waiting_write_fails_once_its_broker_has_expired() {
 }
 
 #[tokio::test]
-async fn waiting_write_fails_once_another_broker_leads() {
+async fn only_a_waiting_placement_fails_once_another_broker_leads() {
     let cluster = start_node().await;
     let old_leader = Broker::start_voter(&cluster, "a").await;
-    let successor = Broker::start_voter(&cluster, "b").await;
-    wait_until(WAIT_LIMIT, || old_leader.is_leader() || successor.is_leader()).await;
-    let (old_leader, successor) = if old_leader.is_leader() {
-        (old_leader, successor)
-    } else {
-        (successor, old_leader)
-    };
+    // A broker that is no member cannot take the lead early.
+    let successor = Broker::start(&cluster, "b").await;
+    wait_until(WAIT_LIMIT, || old_leader.is_leader()).await;
     old_leader.set_link(Link::Partitioned);
 
     let heal = async {
+        successor.inner.bootstrap().await.unwrap();
         wait_until(WAIT_LIMIT, || successor.is_leader()).await;
         old_leader.set_link(Link::Connected);
     };
-    let (result, ()) = join(old_leader.store.put("/stale", json!(1)), heal).await;
-    assert!(result.unwrap_err().message().contains("brokers/leader"));
-    assert_eq!(cluster.client().count("/stale").await, Ok(0));
+    let keys = [
+        "/cluster/brokers/7/default/state",
+        "/cluster/unassigned/default/t",
+        "/cluster/brokers/7/state",
+        "/topics/default/t/delivery",
+    ];
+    let writes = join_all(keys.map(|key| old_leader.store.put(key, json!(1))));
+    let (results, ()) = join(writes, heal).await;
+    let successes: Vec<_> = results.iter().map(Result::is_ok).collect();
+    assert_eq!(successes, [false, false, true, true], "{results:?}");
+    assert_eq!(cluster.client().count("/cluster/").await, Ok(1));
 }
