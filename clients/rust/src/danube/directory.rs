@@ -33,6 +33,8 @@ pub(super) struct Position {
     pub revision: u64,
     /// The serial of the broker's last transaction.
     pub serial: u64,
+    /// Whether the broker has seen a restore, so that no store continues this position.
+    pub is_undone: bool,
 }
 
 impl Position {
@@ -156,6 +158,7 @@ mod tests {
             cluster_id: u64::MAX,
             revision: u64::MAX,
             serial: u64::MAX,
+            is_undone: false,
         };
         assert_eq!(position.to_padded_json().len(), POSITION_BYTES);
     }

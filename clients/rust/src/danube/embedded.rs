@@ -84,14 +84,17 @@ pub struct EmbeddedState {
 /// Returns the state that contains every committed write, or an error if these logs cannot prove one.
 pub(super) fn choose_state(sources: &[(EmbeddedLog, EmbeddedState)]) -> Result<&EmbeddedState> {
     let states = sources.iter().map(|(_, state)| state);
-    let newest_state = states.max_by_key(|state| state.last_entry);
-    let Some(state) = newest_state.filter(|state| !state.voter_sets.is_empty()) else {
-        return Err(Error::invalid("these brokers have never formed a cluster"));
+    let Some(state) = states.max_by_key(|state| state.last_entry) else {
+        return Err(Error::invalid("an import needs the directory of a broker"));
     };
 
     let mut broker_ids = BTreeSet::new();
-    for (log, _) in sources {
+    for (log, own_state) in sources {
         let broker_id = log.broker_id;
+        // A failed copy leaves such a log, which must not count toward the majority.
+        if own_state.voter_sets.is_empty() {
+            return Err(file_error(&log.path, &"it is empty"));
+        }
         if !broker_ids.insert(broker_id) {
             return Err(file_error(&log.path, &format!("broker {broker_id} is listed twice")));
         }

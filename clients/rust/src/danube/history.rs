@@ -10,14 +10,16 @@
 //! ```
 //!
 //! Every request carries the cluster ID, and every transaction depends on the receipt. The broker also checks the
-//! position when it starts, and before its mirror takes changes from a new connection. A restore arrives on the old
-//! connection, as a change that takes the receipt back.
+//! position when it starts, and before its mirror takes changes from a new connection.
+//!
+//! A restore arrives as ordinary changes, and skips the keys that have changed since its preview, as the leader's
+//! receipt has. So a broker stops permanently when it sees any broker's receipt go back.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::future::{pending, Future};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock};
+use std::sync::Mutex;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::SetOnce;
@@ -31,6 +33,8 @@ use crate::error::{Error, Reason, Result};
 use crate::mirror::Mirror;
 use crate::mutex::lock_mutex;
 use crate::record::{Event, Record};
+
+const RESTORE_EVIDENCE: &str = "a restore has undone transactions of the brokers";
 
 pub(super) type StopHandler = Box<dyn FnOnce(&Error) + Send>;
 
@@ -63,11 +67,11 @@ pub(super) struct History {
     pub receipt_key: String,
     client: Client,
     position: Mutex<Position>,
-    /// The highest serial that the mirror has shown in the receipt. It can lag behind the position.
-    mirrored_serial: AtomicU64,
+    /// The serial in each receipt that has changed in the mirror.
+    mirrored_serials: Mutex<HashMap<String, u64>>,
     position_path: PathBuf,
     /// Unset until the broker has passed the checks of its start.
-    position_file: OnceLock<PositionFile>,
+    position_file: Mutex<Option<PositionFile>>,
     stop_error: SetOnce<Error>,
     on_stop: Mutex<Option<StopHandler>>,
 }
@@ -95,9 +99,9 @@ impl History {
             receipt_key: Receipt::key(broker_id),
             client: client.clone(),
             position: Mutex::new(saved_position.unwrap_or_default()),
-            mirrored_serial: AtomicU64::new(0),
+            mirrored_serials: Mutex::default(),
             position_path,
-            position_file: OnceLock::new(),
+            position_file: Mutex::default(),
             stop_error: SetOnce::new(),
             on_stop: Mutex::new(Some(on_stop)),
         }
@@ -135,7 +139,9 @@ impl History {
 
     /// Checks a response against the position from before its request was sent.
     pub fn check(&self, position: Position, revision: u64, receipt: Receipt) -> Result<()> {
-        let evidence = if receipt.serial < position.serial {
+        let evidence = if position.is_undone {
+            RESTORE_EVIDENCE.to_owned()
+        } else if receipt.serial < position.serial {
             format!(
                 "it has only {} of the broker's {} transactions",
                 receipt.serial, position.serial
@@ -153,10 +159,14 @@ impl History {
 
     /// Checks and records the mirror's changes up to `revision`.
     pub fn record_changes(&self, revision: u64, events: &[Event]) -> Result<()> {
-        for event in events.iter().filter(|event| event.record.key == self.receipt_key) {
-            let serial = Receipt::from_record(Some(&event.record)).serial;
-            if serial < self.mirrored_serial.fetch_max(serial, Ordering::Relaxed) {
-                return Err(self.stop_for_other_history("a restore has undone transactions of the broker"));
+        let records = events.iter().map(|event| &event.record);
+        for record in records.filter(|record| record.key.starts_with(RECEIPTS_PREFIX)) {
+            let serial = Receipt::from_record(Some(record)).serial;
+            let old_serial = lock_mutex(&self.mirrored_serials).insert(record.key.clone(), serial);
+            if old_serial.is_some_and(|old_serial| serial < old_serial) {
+                lock_mutex(&self.position).is_undone = true;
+                self.save();
+                return Err(self.stop_for_other_history(RESTORE_EVIDENCE));
             }
         }
         self.record_revision(revision);
@@ -175,13 +185,13 @@ impl History {
 
     pub fn start_saving(&self, directory: Directory) -> Result<()> {
         let file = directory.create_position_file(self.position())?;
-        self.position_file.set(file).expect("a broker starts once");
+        *lock_mutex(&self.position_file) = Some(file);
         Ok(())
     }
 
-    /// Only the writer's task saves, so the file never goes back.
     pub fn save(&self) {
-        if let Some(Err(error)) = self.position_file.get().map(|file| file.update(self.position())) {
+        let position_file = lock_mutex(&self.position_file);
+        if let Some(Err(error)) = position_file.as_ref().map(|file| file.update(self.position())) {
             tracing::warn!("failed to save the broker's position: {}", error.message());
         }
     }

@@ -105,6 +105,20 @@ async fn restore_stops_a_connected_broker_that_does_not_write() {
 }
 
 #[tokio::test]
+async fn restore_that_skips_a_brokers_receipt_stops_it_permanently() {
+    let cluster = start_node().await;
+    let broker = Broker::start(&cluster, "a").await;
+    run(&cluster, "snapshot save backup.snap");
+    let other = Broker::start(&cluster, "b").await;
+
+    let other_receipt = format!("/danube-raft/brokers/receipts/{}", other.id);
+    run(&cluster, &format!("restore {other_receipt} --from backup.snap --yes"));
+    assert!(broker.wait_for_stop().await.contains(OTHER_HISTORY));
+    broker.stop(&cluster, "a").await;
+    assert_start_fails(&cluster, "a", "a restore has undone").await;
+}
+
+#[tokio::test]
 async fn edge_broker_refuses_the_store_of_other_brokers() {
     let cluster = start_node().await;
     for (name, mode) in [("edge", "edge"), ("other", "cluster")] {

@@ -124,14 +124,14 @@ async fn import_needs_a_majority_and_takes_its_newest_log() {
     let longest = state(1, 90, &[&[1, 2, 3]]);
     let newest = state(2, 50, &[&[1, 2, 3]]);
     let joint = state(2, 60, &[&[1, 2, 3], &[1, 4, 5]]);
-    let unformed = EmbeddedState::default();
+    let empty = EmbeddedState::default();
     for (states, cause) in [
         (&[(1, &newest)][..], "[2, 3]"),
         (&[(1, &newest), (9, &newest)], "majority"),
         (&[(1, &newest), (1, &newest)], "listed twice"),
         (&[(1, &newest), (2, &newest), (7, &longest)], "another cluster"),
         (&[(1, &joint), (2, &newest), (3, &newest)], "[4, 5]"),
-        (&[(1, &unformed)], "never formed"),
+        (&[(1, &newest), (2, &empty)], "it is empty"),
     ] {
         let error = import_states(&cluster, states).await.unwrap_err();
         assert!(error.message().contains(cause), "{error}");

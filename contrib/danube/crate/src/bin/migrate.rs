@@ -1,5 +1,6 @@
 //! `danube-raft-migrate`: decodes the embedded store of stopped brokers with Danube's own crate, and imports it.
 
+use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use danube_raft_client::Client;
 use embedded::commands::VersionedValue;
 use embedded::log_store::RedbLogStore;
 use embedded::state_machine::DanubeStateMachine;
+use futures::FutureExt as _;
 use openraft::storage::{RaftLogReader as _, RaftStateMachine as _};
 use redb::backends::InMemoryBackend;
 use redb::{Database, StorageBackend as _};
@@ -48,7 +50,10 @@ async fn main() -> Result<()> {
     let mut sources = Vec::new();
     for data_dir in &arguments.data_dirs {
         let log = EmbeddedLog::read(data_dir).map_err(to_message)?;
-        let state = replay(&log).await.with_context(|| {
+        // redb panics on a truncated file.
+        let result = AssertUnwindSafe(replay(&log)).catch_unwind().await;
+        let result = result.unwrap_or_else(|_| Err(anyhow!("the decoder has panicked")));
+        let state = result.with_context(|| {
             format!(
                 "cannot decode {}: it is corrupt, or from another release of Danube than this program",
                 log.path.display()
