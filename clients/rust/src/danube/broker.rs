@@ -170,6 +170,7 @@ async fn open_store(client: &Client, history: Arc<History>) -> Result<Store> {
     Ok(Store {
         client: client.clone(),
         writer: Writer::start(client, &mirror, &history)?,
+        start_revision: mirror.revision(),
         mirror,
         history,
         watches,

@@ -7,6 +7,9 @@
 //!
 //! Invariant: **a key expires only after one leader has kept writing for the key's whole TTL without seeing a renewal.**
 //!
+//! After a stop of all brokers, the first to start would take all topics. The embedded store then lacks a quorum, so here
+//! too, the clock waits until the leader has seen a majority of the keys renewed.
+//!
 //! A put with a TTL also writes a *TTL record*, which applies until the key has a later revision.
 
 use std::collections::HashMap;
@@ -23,6 +26,7 @@ use crate::record::Record;
 
 /// The clock advances by this time after each write of the leader, however long that write took.
 const TICK: Duration = Duration::from_secs(1);
+const WARNING_INTERVAL_S: u64 = 60;
 
 /// Returns the mutations of a put with a TTL.
 pub(super) fn put_with_ttl(stored_key: &str, value: &Value, ttl: Duration) -> Vec<Mutation> {
@@ -35,6 +39,18 @@ pub(super) fn put_with_ttl(stored_key: &str, value: &Value, ttl: Duration) -> Ve
 
 /// Deletes expired keys until the future is dropped.
 pub(super) async fn expire_keys(store: &Store) {
+    let mut waited_time = Duration::ZERO;
+    while !has_seen_majority(store).unwrap_or(false) {
+        sleep(TICK).await;
+        waited_time += TICK;
+        if waited_time.as_secs() % WARNING_INTERVAL_S == 0 {
+            tracing::warn!(
+                "no broker can fail over until a majority of the registered brokers has started. If they are gone \
+                 permanently, delete their keys below /cluster/register/ with danube-raft"
+            );
+        }
+    }
+
     // The age of each TTL record, by its key and revision.
     let mut ages = HashMap::new();
     loop {
@@ -43,6 +59,20 @@ pub(super) async fn expire_keys(store: &Store) {
             tracing::warn!("failed to expire keys: {error}");
         }
     }
+}
+
+/// Whether most keys with a TTL were written since this broker started, or there are none.
+fn has_seen_majority(store: &Store) -> Result<bool> {
+    let mut key_count = 0;
+    let mut renewed_count = 0;
+    for ttl_record in store.mirror.range(TTLS_PREFIX)? {
+        let record = store.mirror.get(&ttl_record.key[TTLS_PREFIX.len()..])?;
+        if record.is_some_and(|record| record.mod_revision <= ttl_record.mod_revision) {
+            key_count += 1;
+            renewed_count += usize::from(ttl_record.mod_revision > store.start_revision);
+        }
+    }
+    Ok(key_count == 0 || 2 * renewed_count > key_count)
 }
 
 async fn tick(store: &Store, ages: &mut HashMap<(String, u64), Duration>) -> Result<()> {

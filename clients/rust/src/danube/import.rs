@@ -75,7 +75,8 @@ pub(super) fn check_is_imported(record: Option<&Record>, broker_id: u64, embedde
              away"
         ),
         None => format!(
-            "{path} holds metadata that the store has not imported. Stop all brokers, and run danube-raft-migrate"
+            "{path} holds metadata that the store has not imported. Run danube-raft-migrate, or move that file away if \
+             this broker has already used the store"
         ),
     };
     Err(refusal(&cause))

@@ -94,10 +94,11 @@ pub(super) fn escaped_prefix(prefix: &str) -> Option<String> {
     Some(escaped_prefix)
 }
 
-/// Whether a key says which broker has a topic, or that a topic is waiting for one.
-pub(super) fn is_placement(key: &str) -> bool {
+/// Whether a write changes which broker has a topic, or ends a topic's wait for one.
+pub(super) fn is_placement(key: &str, is_delete: bool) -> bool {
     let is_assignment = |remainder: &str| remainder.splitn(3, '/').count() == 3;
-    key.strip_prefix(DANUBE_BROKERS_PREFIX).is_some_and(is_assignment) || key.starts_with(UNASSIGNED_PREFIX)
+    key.strip_prefix(DANUBE_BROKERS_PREFIX).is_some_and(is_assignment)
+        || (is_delete && key.starts_with(UNASSIGNED_PREFIX))
 }
 
 /// Returns the prefix that the mirror loads for a stored key or prefix: `a/` for `a/b/c`.

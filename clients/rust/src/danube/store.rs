@@ -60,6 +60,8 @@ pub struct Store {
     pub(super) history: Arc<History>,
     pub(super) watches: Arc<Watches>,
     pub(super) writer: Writer,
+    /// The revision at which the broker has started.
+    pub(super) start_revision: u64,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "the type documents the errors")]

@@ -107,7 +107,10 @@ impl Writer {
     /// Applies a write unless the broker loses what it holds now. Returns whether the conditions held.
     pub async fn write(&self, mut write: Write) -> Result<bool> {
         write.fences.clone_from(&lock_mutex(&self.fences));
-        let is_placement = write.mutations.iter().any(|mutation| is_placement(&mutation.key));
+        let is_placement = write
+            .mutations
+            .iter()
+            .any(|mutation| is_placement(&mutation.key, mutation.value.is_none()));
         let is_relevant = |fence: &Fence| is_placement || fence.key != LEADER_KEY;
         write
             .fences

@@ -10,7 +10,7 @@ use futures_util::FutureExt as _;
 use rustix::fs::{flock, FlockOperation};
 use serde_json::{json, Value};
 
-use super::support::{item, next_change, start_node, Broker, ABSENT};
+use super::support::{item, next_change, start_node, Broker, ABSENT, WAIT_LIMIT};
 use crate::support::{seeds, Cluster};
 
 /// Creates the directory `ID/raft` of a broker. Only Danube's crate decodes a log, so any content will do.
@@ -156,7 +156,7 @@ async fn broker_starts_only_on_the_import_of_its_current_log() {
     for broker_id in 1..=3 {
         write_log(&cluster, broker_id, "old");
     }
-    assert_start_fails(&cluster, "broker1/raft", "run danube-raft-migrate").await;
+    assert_start_fails(&cluster, "broker1/raft", "Run danube-raft-migrate").await;
     assert_eq!(dump(&cluster.client()).await, []);
 
     let sources = [(1, &source), (2, &source)];
@@ -170,7 +170,10 @@ async fn broker_starts_only_on_the_import_of_its_current_log() {
     assert_start_fails(&cluster, "broker3/raft", "was not part of the store's import").await;
     fs::remove_file(cluster.directory.path().join("broker3/raft/raft-log.redb")).unwrap();
     let broker = Broker::start(&cluster, "broker3/raft").await;
-    let mut changes = broker.watch("/r/").await;
+    let mut changes = broker.watch("/r/3").await;
+    for key in ["/r/1", "/r/2"] {
+        broker.store.put_with_ttl(key, &Value::Null, WAIT_LIMIT).await.unwrap();
+    }
     assert_eq!(next_change(&mut changes).await, item("/r/3", ABSENT));
 
     let later = state(1, 2, &[&[1, 2, 3]]);

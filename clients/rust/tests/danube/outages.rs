@@ -137,6 +137,31 @@ async fn registration_gets_its_whole_ttl_after_a_partition_of_all_brokers() {
     assert!(healed_at.elapsed() >= TTL);
 }
 
+#[tokio::test]
+async fn first_broker_of_a_cold_start_expires_none_until_a_majority_is_back() {
+    let cluster = start_node().await;
+    let client = cluster.client();
+    let stopped = Broker::start(&cluster, "stopped").await;
+    for key in ["/r/a", "/r/b", "/r/c"] {
+        register(&stopped, key).await;
+    }
+    let leader = Broker::start_voter(&cluster, "a").await;
+    leader
+        .store
+        .put_with_ttl("/r/a", &Value::Null, WAIT_LIMIT)
+        .await
+        .unwrap();
+    let mut changes = leader.watch("/r/c").await;
+
+    let mut expiries = client.watch("/clock").deletes_only().await.unwrap();
+    client.put("/clock", "").ttl(3 * TTL).await.unwrap();
+    timeout(WAIT_LIMIT, expiries.next()).await.unwrap();
+    assert_eq!(client.count("/r/").await, Ok(3));
+
+    register(&stopped, "/r/b").await;
+    assert_eq!(next_change(&mut changes).await, item("/r/c", ABSENT));
+}
+
 /// The broker needs a thread of its own, because the commands block.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn full_store_expires_no_registration() {
@@ -200,8 +225,10 @@ async fn only_a_waiting_placement_fails_once_another_broker_leads() {
         "/topics/default/t/delivery",
     ];
     let writes = join_all(keys.map(|key| old_leader.store.put(key, json!(1))));
-    let (results, ()) = join(writes, heal).await;
+    let marker_delete = old_leader.store.delete("/cluster/unassigned/default/other");
+    let (results, delete_result, ()) = join3(writes, marker_delete, heal).await;
+    assert!(delete_result.is_err());
     let successes: Vec<_> = results.iter().map(Result::is_ok).collect();
-    assert_eq!(successes, [false, false, true, true], "{results:?}");
-    assert_eq!(cluster.client().count("/cluster/").await, Ok(1));
+    assert_eq!(successes, [false, true, true, true], "{results:?}");
+    assert_eq!(cluster.client().count("/cluster/").await, Ok(2));
 }
