@@ -188,19 +188,14 @@ def watch_call_with_expired_token(metadata):
     return call
 
 
-async def test_expired_token_rejects_only_the_new_watch():
-    call = watch_call_with_expired_token({})
+@pytest.mark.parametrize("metadata", [{}, {"client-api-version": "3.7"}])
+async def test_expired_token_rejects_only_the_new_watch(metadata):
+    call = watch_call_with_expired_token(metadata)
     send_replies(call, reply())
     call.link.watch_callbacks[2](INVALID_TOKEN_REPLY)
     call.link.watch_callbacks[0](events_frame(6))
     responses = [(each.watch_id, each.canceled, len(each.events)) for each in call.take_responses()]
     assert responses == [(0, False, 0), (-1, True, 0), (0, False, 1)]
-
-
-async def test_expired_token_makes_go_client_log_in_again():
-    call = watch_call_with_expired_token({"client-api-version": "3.7"})
-    call.client.step()
-    assert call.client.response(call.stream_id)[2]["grpc-status"] == "14"
 
 
 async def test_permission_denied_keep_alive_is_retried_after_read_barrier():

@@ -101,8 +101,6 @@ class WatchOwner(Protocol):
     watches_awaiting_credit: set[RangeWatch]
     paused_watches: OrderedDict[RangeWatch, None]
     has_unread_responses: bool
-    were_credentials_accepted: bool
-    can_client_resume: bool
 
     def send(self, revision: int | None = None, **fields: Any) -> None: ...
     def write(self, revision: int, *parts: bytes) -> None: ...
@@ -264,7 +262,6 @@ class RangeWatch:
             self._stream.send(**rejection_fields(reason))
             return
 
-        self._stream.were_credentials_accepted = True
         self._stream.write(first_frame[REPLY_REVISION], self.encoded_id, encoding.CREATED_RESPONSE)
         for reply in buffered_frames:
             if not (self._is_closed or self in self._stream.paused_watches):
@@ -304,13 +301,12 @@ class RangeWatch:
     def _needs_new_login(self, reply: WireReply) -> bool:
         """Whether the credentials of the call were valid, and no longer are.
 
-        An expired token fails only new watches. As in etcd, such a watch is rejected and the others continue, unless
-        the client would resume all of them with a new token.
+        An expired token fails only new watches. As in etcd, such a watch is rejected and the others continue. The Go
+        client would resume them with a new token, but at the revision of their last event, which may be compacted.
         """
         return (
             reply[REPLY_STATUS] == Unauthenticated.code
-            and self._stream.were_credentials_accepted
-            and (self.was_create_response_sent or self._stream.can_client_resume)
+            and self.was_create_response_sent
             and translate_error(reply).details in LOGIN_ERRORS
         )
 

@@ -60,10 +60,8 @@ class WatchStream:
         """The first restarts when the client has read all responses, when another has started, and periodically."""
         self.has_unread_responses = False
         """Whether responses are queued because the client has not read them."""
-        self.were_credentials_accepted = False
-        """Whether the node has accepted the credentials of this call for a watch."""
-        self.can_client_resume = GO_CLIENT_HEADER in call.exchange.headers.fields
-        """Whether the client is known to log in again and resume its watches when the call fails."""
+        self._can_client_resume = GO_CLIENT_HEADER in call.exchange.headers.fields
+        """Whether the client is known to resume its watches when the call fails."""
 
         self._next_id = 0
         self._restart_timer: asyncio.TimerHandle | None = None
@@ -108,7 +106,7 @@ class WatchStream:
 
     def _create(self, request: Any) -> None:
         # The Go client resumes with a start revision, and awaits each response. So at most one watch of a call waits.
-        may_be_resumed = self.can_client_resume and request.start_revision > 0 and not self._response_queue
+        may_be_resumed = self._can_client_resume and request.start_revision > 0 and not self._response_queue
         if reason := self._reason_to_reject(request, may_be_resumed):
             self._response_queue.append(rejection_fields(reason))
             return
