@@ -235,7 +235,7 @@ class Config:
         doc="Lifetime of a login token, or 0 if tokens do not expire. Use the same value on all nodes.")
     etcd_token_renewal: bool = setting(ETCD, True,
         doc="Count `etcd_token_ttl_ms` from the last use of a token on this node, as etcd does for simple tokens, "
-            "instead of from the login. The default is false if `etcd_token_ttl_ms` is specified.")
+            "instead of from the login.")
     etcd_progress_ms: int = setting(ETCD, 600_000, low=10,
         doc="Interval between progress notifications on idle etcd watches that request them. Corresponds to etcd's "
             "`--watch-progress-notify-interval`.")

@@ -80,8 +80,6 @@ def load(
             source_by_setting |= dict.fromkeys(addresses.keys() - specified.keys(), f"derived from {path}")
             specified = addresses | specified
         specified = {**derive_defaults(specified), **specified}
-        # Renewal would let a stolen token outlive a lifetime that the user has chosen.
-        specified.setdefault("etcd_token_renewal", "etcd_token_ttl_ms" not in specified)
         if len(found.messages) > earlier_error_count:
             found.has_unreadable_values = True
 

@@ -95,9 +95,9 @@ def test_token_expires_by_default_after_five_minutes_without_use(node, idle_s, i
     assert (login != LOGIN_CREDENTIAL_PREFIX) == is_valid
 
 
-def test_specified_lifetime_counts_from_the_login_unless_renewal_is_set():
-    assert not load(flags={"etcd_token_ttl_ms": "1h"}).etcd_token_renewal
-    assert load(flags={"etcd_token_ttl_ms": "1h", "etcd_token_renewal": True}).etcd_token_renewal
+def test_specified_lifetime_changes_only_the_time():
+    assert load(flags={"etcd_token_ttl_ms": "1h"}).etcd_token_renewal
+    assert not load(flags={"etcd_token_ttl_ms": "1h", "etcd_token_renewal": False}).etcd_token_renewal
 
 
 def test_token_of_an_older_member_is_valid_until_the_upgrade_ends(tmp_path):
