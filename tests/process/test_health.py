@@ -3,6 +3,8 @@
 import json
 import signal
 import subprocess
+from contextlib import closing
+from http.client import HTTPConnection
 from itertools import dropwhile
 
 import pytest
@@ -52,6 +54,12 @@ def shared_node(tmp_path_factory):
     """A shared node. Each test must leave it in its original state."""
     with node_with_http(tmp_path_factory.mktemp("sound") / "data") as node:
         yield node
+
+
+def test_metrics_claim_the_format_that_every_scraper_accepts(shared_node):
+    with closing(HTTPConnection(shared_node.environment["DANUBE_RAFT_HEALTH_LISTEN"], timeout=30)) as connection:
+        connection.request("GET", "/metrics", headers={"Accept": "text/plain; version=0.0.4"})
+        assert connection.getresponse().getheader("Content-Type") == "text/plain; version=0.0.4; charset=utf-8"
 
 
 def test_serving_node_is_healthy_ready_and_exports_metrics(shared_node):

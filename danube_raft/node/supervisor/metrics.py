@@ -18,7 +18,7 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple, get_origin, get_type_hints
 
-from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
+from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import HistogramMetricFamily, InfoMetricFamily, Metric
 from prometheus_client.registry import Collector
 
@@ -46,7 +46,8 @@ from danube_raft.wire.status import (
 )
 
 METRIC_PREFIX = "danube_raft_"
-CONTENT_TYPE = CONTENT_TYPE_LATEST
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+"""Every scraper accepts this version. The library's constant names 1.0.0, whose additions are not used here."""
 
 REPORT_TYPES = {
     SUPERVISOR: SupervisorDiagnostics,
