@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
@@ -157,13 +158,28 @@ def _require_unicode(message: Any) -> None:
         raise json_format.ParseError("the request contains invalid UTF-8 or an unpaired surrogate") from None
 
 
-def _normalize_base64(descriptor: Any, message: dict[str, Any]) -> None:
-    """Remove the line breaks from all bytes fields, and raise ParseError if one is not base64.
+def _build_object(members: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Raise ParseError for a repeated name, because its first value, such as a list of conditions, would be lost."""
+    json_object = dict(members)
+    if len(json_object) < len(members):
+        ((name, _),) = Counter(name for name, _ in members).most_common(1)
+        raise _duplicate_field_error(name)
+    return json_object
+
+
+def _duplicate_field_error(name: str) -> json_format.ParseError:
+    return json_format.ParseError(f"duplicate field {json.dumps(name[:64])}")
+
+
+def _normalize_fields(descriptor: Any, message: dict[str, Any]) -> None:
+    """Remove the line breaks from all bytes fields. Raise ParseError if one is not base64, or a field has two values.
 
     protobuf would drop invalid characters and so change the key, and it counts line breaks when it adds padding.
     """
     for name, value in message.items():
         field = descriptor.fields_by_name.get(name) or descriptor.fields_by_camelcase_name.get(name)
+        if field is not None and field.name != name and field.name in message:
+            raise _duplicate_field_error(name)
         if field is None or value is None:
             continue
         if field.type == field.TYPE_BYTES:  # No request has a repeated bytes field.
@@ -176,7 +192,7 @@ def _normalize_base64(descriptor: Any, message: dict[str, Any]) -> None:
             elements = value if isinstance(value, list) else [value]
             for element in elements:
                 if isinstance(element, dict):
-                    _normalize_base64(field.message_type, element)
+                    _normalize_fields(field.message_type, element)
 
 
 class JsonCall:
@@ -217,7 +233,7 @@ class JsonCall:
 
     def _process_body(self, default_text: str) -> None:
         """Process the request body, which may contain several concatenated JSON messages."""
-        decoder = json.JSONDecoder()
+        decoder = json.JSONDecoder(object_pairs_hook=_build_object)
         offset = 0
         body = self._body
         self._body = bytearray()
@@ -250,7 +266,7 @@ class JsonCall:
             raise json_format.ParseError("the request must be a JSON object")
         if self._method.request is TxnRequest:
             check_json_operation_count(value)
-        _normalize_base64(self._method.request.DESCRIPTOR, value)
+        _normalize_fields(self._method.request.DESCRIPTOR, value)
         return json_format.ParseDict(value, self._method.request(), ignore_unknown_fields=True)
 
     def _to_json(self, message: bytes) -> Any:

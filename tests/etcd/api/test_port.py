@@ -72,6 +72,22 @@ def test_non_base64_key_is_rejected(address):
 
 
 @pytest.mark.process
+@pytest.mark.parametrize(
+    "conditions",
+    [
+        b'"compare": [{"key": "ZHVw", "version": 9}], "compare": []',
+        b'"compare": [{"key": "ZHVw", "version": 9, "version": 0}]',
+        b'"compare": [{"key": "ZHVw", "range_end": "AA==", "rangeEnd": "", "version": 0}]',
+    ],
+)
+def test_repeated_field_is_rejected(address, conditions):
+    body = b'{%b, "success": [{"request_put": {"key": "ZHVw"}}]}' % conditions
+    status, response = fetch(address, "/v3/kv/txn", "POST", body)
+    assert (status, "duplicate field" in response) == (400, True)
+    assert count_keys(address, b"dup", b"duq") == 0
+
+
+@pytest.mark.process
 @pytest.mark.parametrize("text", [rb"\ud800", b"\xff"])
 def test_invalid_unicode_is_rejected_in_any_name_or_value(address, text):
     for path, grpc_path in gateway.GRPC_METHOD_BY_PATH.items():
