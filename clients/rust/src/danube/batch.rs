@@ -120,7 +120,7 @@ impl Write {
         condition_keys.chain(self.mutations.iter().map(|mutation| mutation.key.as_str()))
     }
 
-    /// Returns the conditions that pin the keys as the mirror shows them, or `None` if the mirror contradicts the write.
+    /// Returns the conditions that pin the keys as the mirror shows them, or `None` if it contradicts the write.
     pub fn evaluate(&self, mirror: &Mirror) -> Result<Option<Vec<Condition>>> {
         if let Some(fence) = self.fences.iter().find(|fence| !fence.is_held(mirror)) {
             let message = format!("the write was not applied, because the broker has lost {}", fence.key);

@@ -184,8 +184,8 @@ fn check_is_known(mirror: &Mirror, broker_id: u64, path: &Path) -> Result<()> {
         return Ok(());
     }
     Err(refusal(&format!(
-        "broker {broker_id} has run before, but the metadata store has no record of it. Check DANUBE_RAFT_ENDPOINTS and \
-         the nodes' volumes. To start as a new broker, delete {}",
+        "broker {broker_id} has run before, but the metadata store has no record of it. Check DANUBE_RAFT_ENDPOINTS \
+         and the nodes' volumes. To start as a new broker, delete {}",
         path.join(BROKER_ID_FILE).display()
     )))
 }

@@ -5,10 +5,10 @@
 //! as in the embedded store, the leading broker deletes expired keys, and its clock counts only time in which it can
 //! write.
 //!
-//! Invariant: **a key expires only after one leader has kept writing for the key's whole TTL without seeing a renewal.**
+//! Invariant: **a key expires only after one leader has kept writing for its whole TTL without seeing a renewal.**
 //!
-//! After a stop of all brokers, the first to start would take all topics. The embedded store then lacks a quorum, so here
-//! too, the clock waits until the leader has seen a majority of the keys renewed.
+//! After a stop of all brokers, the first to start would take all topics. The embedded store then lacks a quorum, so
+//! here too, the clock waits until the leader has seen a majority of the keys renewed.
 //!
 //! A put with a TTL also writes a *TTL record*, which applies until the key has a later revision.
 

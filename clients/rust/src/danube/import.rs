@@ -71,8 +71,8 @@ pub(super) fn check_is_imported(record: Option<&Record>, broker_id: u64, embedde
              directories into an empty store"
         ),
         Some(None) => format!(
-            "{path} was not part of the store's import. If the imported brokers are of the same cluster, move that file \
-             away"
+            "{path} was not part of the store's import. If the imported brokers are of the same cluster, move that \
+             file away"
         ),
         None => format!(
             "{path} holds metadata that the store has not imported. Run danube-raft-migrate, or move that file away if \

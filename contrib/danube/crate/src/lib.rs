@@ -1,6 +1,6 @@
 //! Exports the names that Danube's broker takes from its crate `danube-raft`, and backs them with danube-raft nodes.
 //!
-//! This crate only converts types. The logic is in `danube_raft_client::danube`, whose tests need no checkout of Danube.
+//! This crate only converts types. The logic is in `danube_raft_client::danube`, whose tests do not need Danube.
 
 pub mod leadership;
 pub mod node;
