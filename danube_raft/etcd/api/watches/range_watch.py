@@ -302,7 +302,7 @@ class RangeWatch:
         """Whether the credentials of the call were valid, and no longer are.
 
         An expired token fails only new watches. As in etcd, such a watch is rejected and the others continue. The Go
-        client would resume them with a new token, but at the revision of their last event, which may be compacted.
+        client would resume a failed stream, but each watch at its last event, which may be compacted.
         """
         return (
             reply[REPLY_STATUS] == Unauthenticated.code
