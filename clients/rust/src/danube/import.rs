@@ -157,7 +157,7 @@ impl Import<'_> {
             return Err(occupied_store_error());
         }
 
-        // The revision of an outcome can be later than that of its write.
+        // The revision of the outcome can be later than the revision of the write.
         let Some(crate::Output::Written(written)) = outcome.outputs.first() else {
             return Err(crate::wire::unexpected_response());
         };

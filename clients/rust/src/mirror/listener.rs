@@ -38,7 +38,7 @@ pub(super) fn net_changes(old_view: &View, new_view: &View) -> Vec<Event> {
     for old_record in old_view.entries.iter().map(|entry| &entry.0) {
         let new_record = find(new_view, &old_record.key);
         if new_record.is_none_or(|record| record.create_revision != old_record.create_revision) {
-            // The true revision is unknown, but it precedes that of any put that has recreated the key.
+            // The true revision is unknown. This value sorts the delete before any put that has recreated the key.
             let record = Record {
                 key: old_record.key.clone(),
                 mod_revision: old_view.revision + 1,
