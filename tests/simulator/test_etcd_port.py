@@ -102,4 +102,8 @@ def test_checks_detect_a_port_that_leaks_memory(monkeypatch):
 
     monkeypatch.setattr(HttpConnection, "data_received", leak)
     verdict = promises.run_memory_burst(0, put_counts=(600, 600))
-    assert verdict.failures == ["the node exceeds its memory limit", "the space is exceeded without much data"]
+    assert verdict.failures == [
+        "a burst that fits is not served in full",
+        "the node exceeds its memory limit",
+        "the space is exceeded without much data",
+    ]

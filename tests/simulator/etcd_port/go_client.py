@@ -3,6 +3,9 @@
 Like grpc-go, it obeys the server's limit on streams and its windows, sends one frame of each stream in turn, and
 cancels a call at its deadline. Small messages alternate with the control frames. Large ones wait for all of them, which
 is the worst that grpc-go does in a burst: every stream is then open, and incomplete, at once.
+
+A new initial window applies to the open streams too, so their windows can become negative. The client's own windows
+never close: only its link limits how fast it reads.
 """
 
 from collections import deque
@@ -62,6 +65,8 @@ class Call:
     stream_id = 0
     credit_bytes = 0
     """The window of its stream, less the initial window."""
+    response_bytes = 0
+    has_sent_headers = False
     is_in_turns = False
     is_large = False
     """Whether its message needs several frames."""
@@ -92,9 +97,9 @@ class Call:
 
 
 class Connection:
-    """`user` is the name in its certificate, if it has one."""
+    """`user` is the name in its certificate, if it has one. Without a `link`, its bandwidth is unlimited."""
 
-    def __init__(self, schedule, port, host, user=None):
+    def __init__(self, schedule, port, host, user=None, link=None):
         self.is_lost = False
         self._schedule = schedule
         self._calls_by_stream_id = {}
@@ -107,8 +112,9 @@ class Connection:
         self._initial_window_bytes = DEFAULT_WINDOW_BYTES
         self._window_bytes = DEFAULT_WINDOW_BYTES
         self._is_send_scheduled = False
+        self._partial_frame = b""
 
-        self._transport = port.connect(self, host, user)
+        self._transport = port.connect(self, host, user, link)
         settings = SETTING_STRUCT.pack(Setting.INITIAL_WINDOW_SIZE, MAX_WINDOW)
         self._transport.buffer += PREFACE
         self._send_control_frame(FrameType.SETTINGS, 0, 0, settings)
@@ -125,8 +131,11 @@ class Connection:
 
     def send_message(self, call, message):
         call.add_message(message)
-        if call.stream_id:
-            self._give_turn(call)
+        self._give_turn(call)
+
+    def stop(self):
+        """Stop sending and reading, without closing the connection. Requires a link."""
+        self._transport.stop()
 
     def _open_streams(self):
         while self._unopened_calls and len(self._calls_by_stream_id) < self._max_stream_count:
@@ -173,7 +182,8 @@ class Connection:
         self._send_soon()
 
     def _give_turn(self, call):
-        if call.unsent_parts and not call.is_in_turns and self._initial_window_bytes + call.credit_bytes > 0:
+        has_window = call.has_sent_headers and self._initial_window_bytes + call.credit_bytes > 0
+        if has_window and call.unsent_parts and not call.is_in_turns:
             call.is_in_turns = True
             self._turns.append(call)
             self._send_soon()
@@ -191,6 +201,7 @@ class Connection:
                 frame, opened_call = self._control_frames.popleft()
                 transport.buffer += frame
                 if opened_call is not None:
+                    opened_call.has_sent_headers = True
                     self._give_turn(opened_call)
             if self._turns and self._window_bytes and not (self._control_frames and self._turns[0].is_large):
                 self._send_data_frame(self._turns.popleft())
@@ -210,16 +221,19 @@ class Connection:
     # ---------------------------------------------------------------- receiving
 
     def receive(self, data):
-        """Process whole frames."""
+        data = self._partial_frame + data
         offset = 0
-        while offset < len(data):
+        while offset + FRAME_HEADER_BYTES <= len(data):
             length_and_type, flags, stream_id = FRAME_HEADER.unpack_from(data, offset)
             payload_offset = offset + FRAME_HEADER_BYTES
+            if payload_offset + (length_and_type >> 8) > len(data):
+                break
             offset = payload_offset + (length_and_type >> 8)
             if not stream_id:
                 self._on_connection_frame(length_and_type & 0xFF, flags, data[payload_offset:offset])
             elif call := self._calls_by_stream_id.get(stream_id):
                 self._on_stream_frame(call, length_and_type & 0xFF, flags, data[payload_offset:offset])
+        self._partial_frame = data[offset:]
 
     def _on_connection_frame(self, frame_type, flags, payload):
         if frame_type == FrameType.WINDOW_UPDATE:
@@ -228,17 +242,25 @@ class Connection:
         elif frame_type == FrameType.SETTINGS and not flags & ACK:
             settings = dict(SETTING_STRUCT.iter_unpack(payload))
             self._max_stream_count = settings.get(Setting.MAX_CONCURRENT_STREAMS, self._max_stream_count)
-            self._initial_window_bytes = settings.get(Setting.INITIAL_WINDOW_SIZE, self._initial_window_bytes)
+            self._set_initial_window(settings.get(Setting.INITIAL_WINDOW_SIZE, self._initial_window_bytes))
             self._send_control_frame(FrameType.SETTINGS, ACK, 0)
             self._open_streams()
+
+    def _set_initial_window(self, window_bytes):
+        is_raised = window_bytes > self._initial_window_bytes
+        self._initial_window_bytes = window_bytes
+        if is_raised:
+            for call in self._calls_by_stream_id.values():
+                self._give_turn(call)
 
     def _on_stream_frame(self, call, frame_type, flags, payload):
         if frame_type == FrameType.HEADERS and flags & END_STREAM:
             if call.unsent_parts:
                 self._reset_stream(call)
             self._end(call, *_decode_status(payload))
-        elif frame_type == FrameType.DATA and call.on_message is not None:
-            while payload:
+        elif frame_type == FrameType.DATA:
+            call.response_bytes += len(payload)
+            while payload and call.on_message is not None:
                 end = MESSAGE_PREFIX_BYTES + UINT32.unpack_from(payload, 1)[0]
                 call.on_message(payload[MESSAGE_PREFIX_BYTES:end])
                 payload = payload[end:]

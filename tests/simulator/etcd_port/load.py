@@ -99,12 +99,15 @@ class Run:
     def finish_calls(self):
         self.wait_for(lambda: not self._open_call_count)
 
-    def connect(self, count=1, user=None):
-        """Return new connections, each from its own host."""
+    def connect(self, count=1, user=None, link=None):
+        """Return new connections, each from its own host and with its own copy of `link`."""
         connections = [
-            Connection(self.schedule, self.port, f"10.0.0.{next(self._host_numbers)}", user) for _ in range(count)
+            Connection(self.schedule, self.port, f"10.0.0.{next(self._host_numbers)}", user, link) for _ in range(count)
         ]
         self.run_for(count * 5 * MS)
+        if link is not None:
+            # The settings and their acknowledgments must have arrived.
+            self.run_for(4 * link.delay_us)
         return connections
 
     def start_call(self, connection, path, parts, timeout_ms, on_end=None):
@@ -127,6 +130,11 @@ class Run:
         call.key = key
         self.puts.append(call)
         return call
+
+    def get(self, connection, key, timeout_ms, range_end=b""):
+        """Start a get or, with `range_end`, a list."""
+        request = messages.RangeRequest(key=key, range_end=range_end).SerializeToString()
+        return self.start_call(connection, "/etcdserverpb.KV/Range", [request], timeout_ms)
 
     def repeat(self, action, per_s, duration_us):
         """Call `action` at random times from now on, whatever becomes of it."""

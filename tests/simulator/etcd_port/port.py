@@ -1,7 +1,6 @@
 """The real etcd process on a virtual CPU. Only its sockets, its clocks and its view of the memory are replaced."""
 
 import asyncio
-import socket
 import sys
 from collections import deque
 from functools import partial
@@ -13,14 +12,11 @@ from danube_raft.etcd.api.flow.node_socket import SOCKET_QUEUE_FRAMES
 from danube_raft.etcd.grpc.headers import HeaderDecoder
 from danube_raft.node.handler import INTERNAL_CLIENTS, INTERNAL_IDENTITY_PREFIX, KV, FromClient
 from danube_raft.node.transport.client_port import MAX_RECEIVE_QUEUE
-from tests.simulator.etcd_port.cpu import TCP_BYTES_PER_STEP, BusyLoop, Cpu
+from tests.simulator.etcd_port.cpu import BusyLoop, Cpu
 from tests.simulator.etcd_port.node import IPC_DELAY_US
+from tests.simulator.etcd_port.transport import LinkTransport, SimulatedTransport
 from tests.simulator.schedule import MS
 
-NETWORK_DELAY_US = 200
-SOCKET_BUFFER_BYTES = 1 << 20
-MAX_READ_BYTES = 256 << 10
-"""As in asyncio."""
 MAX_STOP_US = 30_000 * MS
 PORT_IDENTITY = INTERNAL_IDENTITY_PREFIX + b"etcd"
 
@@ -89,74 +85,6 @@ class SimulatedNodeSocket:
         self.is_closed = True
 
 
-class SimulatedTransport(asyncio.Transport):
-    """A TCP connection. The client fills `buffer`, and reads whatever the port writes."""
-
-    def __init__(self, port, client, host, user):
-        certificate = {"subject": ((("commonName", user),),), "serialNumber": "01"}
-        session = SimpleNamespace(getpeercert=lambda: certificate) if user else None
-        super().__init__(
-            {"peername": (host, 1), "ssl_object": session, "socket": SimpleNamespace(family=socket.AF_UNIX)}
-        )
-        self.buffer = bytearray()
-        self._port = port
-        self._client = client
-        self._protocol = None
-        self._is_paused = False
-        self._is_closing = False
-        port.loop.call_soon(self._accept)
-
-    def _accept(self):
-        self._protocol = self._port.create_protocol()
-        self._protocol.connection_made(self)
-
-    @property
-    def has_room(self):
-        return len(self.buffer) < SOCKET_BUFFER_BYTES
-
-    def notify_port(self):
-        if self.buffer and not self._is_paused:
-            self._port.loop.poll_reader(self._read)
-
-    def _read(self):
-        if self._is_paused or self._is_closing or not self.buffer:
-            return
-        data = bytes(self.buffer[:MAX_READ_BYTES])
-        del self.buffer[:MAX_READ_BYTES]
-        self._port.cpu.charge_system_call(len(data), TCP_BYTES_PER_STEP)
-        self._call_client(self._client.send_frames)
-        self._protocol.data_received(data)
-        self.notify_port()
-
-    def _call_client(self, callback, *args):
-        self._port.loop.schedule.at(self._port.cpu.now_us() + NETWORK_DELAY_US, callback, *args)
-
-    def write(self, data):
-        self._port.cpu.charge_system_call(len(data), TCP_BYTES_PER_STEP)
-        self._call_client(self._client.receive, bytes(data))
-
-    def get_write_buffer_size(self):
-        return 0
-
-    def pause_reading(self):
-        self._is_paused = True
-
-    def resume_reading(self):
-        self._is_paused = False
-        self.notify_port()
-
-    def is_closing(self):
-        return self._is_closing
-
-    def close(self):
-        if not self._is_closing:
-            self._is_closing = True
-            self._port.loop.call_soon(self._protocol.connection_lost, None)
-            self._call_client(self._client.on_connection_lost)
-
-    abort = close
-
-
 class Port:
     """Starts the etcd process of a node that serves. `create_protocol` is set once it listens."""
 
@@ -209,7 +137,10 @@ class Port:
         self.create_protocol = create_protocol
         return SimpleNamespace(pending_protocols={}, close=lambda: None)
 
-    def connect(self, client, host, user):
-        transport = SimulatedTransport(self, client, host, user)
-        self._memory.socket_buffers.append(transport.buffer)
+    def connect(self, client, host, user, link):
+        if link is None:
+            transport = SimulatedTransport(self, client, host, user)
+        else:
+            transport = LinkTransport(self, client, host, user, link)
+        self._memory.socket_buffers += transport.socket_buffers
         return transport

@@ -8,7 +8,6 @@ from functools import cache
 from itertools import cycle
 
 from danube_raft.config import MIB
-from danube_raft.etcd.api import messages
 from danube_raft.etcd.grpc.call import Status
 from tests.simulator.etcd_port import cpu
 from tests.simulator.etcd_port.go_client import NOT_SENT, REFUSED
@@ -46,7 +45,7 @@ class Verdict:
 
 
 def _count_errors(calls):
-    return dict(Counter(call.error for call in calls if call.status != Status.OK))
+    return dict(Counter(call.error for call in calls if call.status not in (None, Status.OK)))
 
 
 def _measure_rate(size_bytes, connection_count, writer_count):
@@ -186,11 +185,10 @@ def run_heavy_user(seed, size_bytes, connection_count=100):
         (light_connection,) = run.connect(1, "light")
         run.hold_lease(light_connection)
         light_calls = []
-        get_parts = [messages.RangeRequest(key=b"/0").SerializeToString()]
 
         def call_lightly():
             light_calls.append(run.put(light_connection, 100, 5_000))
-            light_calls.append(run.start_call(light_connection, "/etcdserverpb.KV/Range", get_parts, 5_000))
+            light_calls.append(run.get(light_connection, b"/0", 5_000))
 
         def put_heavily():
             run.put(run.rng.choice(heavy_connections), size_bytes, timeout_ms)
@@ -215,5 +213,6 @@ def run_memory_burst(seed, put_counts=(5_000, 7_000)):
         for _ in range(put_count):
             run.put(run.rng.choice(connections), 64 * KIB, 300_000, key=b"/key")
         run.finish_calls()
+        check_all_served(verdict, run.puts)
         check_memory(verdict, run)
     return verdict
