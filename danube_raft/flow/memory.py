@@ -40,7 +40,7 @@ class MemoryAccount:
         """For the responses and watch events that their clients have yet to read."""
         ceiling_bytes = min(bytes_for_requests, MAX_TRANSIT_BYTES) * 5 // 8
         self.overdraft_bytes = max(0, ceiling_bytes - self.response_bytes)
-        """Responses that cannot wait may exceed their share by this much, while their clients keep reading."""
+        """The results of writes and the events of one revision cannot wait, and may exceed their share by this much."""
 
     def try_hold(self, user: Hashable, size_bytes: int) -> bool:
         """Take from the share of requests. Once it is used up, only users who hold little get more."""

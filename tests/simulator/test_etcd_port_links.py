@@ -44,6 +44,11 @@ def test_burst_of_gets_on_a_full_store_stays_within_the_limit(seed):
     _assert_kept(slow_links.run_get_burst(seed))
 
 
+@pytest.mark.parametrize("seed", series(1, long=5))
+def test_slow_lists_leave_the_memory_for_a_burst_of_puts(seed):
+    _assert_kept(slow_links.run_put_burst_beside_lists(seed))
+
+
 def test_link_limits_each_direction_to_its_bandwidth(monkeypatch):
     monkeypatch.setattr(cpu, "STEP_NS", slow_links.REAL_STEP_NS)
     with start_run(0) as run:

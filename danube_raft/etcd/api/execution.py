@@ -37,15 +37,18 @@ from danube_raft.node.sender import THIS_NODE
 from danube_raft.wire.client import REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp
 from danube_raft.wire.declarations import WRITE
-from danube_raft.wire.key_operations import RangeOp
+from danube_raft.wire.key_operations import GetOp, RangeOp
 from danube_raft.wire.lease_operations import LockWaiterOp
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
+from danube_raft.wire.transactions import ReadTxnOp
 from danube_raft.wire.watch_operations import WatchPollOp
 
 _WATCH_POLL_OP_NAME = WatchPollOp.declaration.name
 """The operation with which a procedure waits for changes by other clients."""
 _CANCELLABLE_READ_OP_NAMES = tuple(op.declaration.name for op in (RangeOp, LockWaiterOp, LeadershipPollOp))
 """The reads whose result is dropped once the client is gone."""
+_LIMITED_READ_OPS = (GetOp, RangeOp, ReadTxnOp)
+"""The reads that return nothing if their result exceeds their `max_bytes`."""
 _TIMEOUT_CODES = (Timeout.code, Uncertain.code)
 
 log = logging.getLogger("danube_raft.etcd")
@@ -85,6 +88,8 @@ class Execution:
     _write_error: EtcdError | None = None
     """Fails the procedure instead of its first write."""
     _large_read: LargeRead | None = None
+    _reserved_bytes: int = 0
+    """The memory that is set aside for its result, unless it is a large read."""
     _is_cleaning_up: bool = False
     _is_cancelled: bool = False
     """Whether the client has cancelled or disconnected."""
@@ -161,6 +166,9 @@ class Execution:
 
     def _leave_window(self, has_completed: bool = False) -> None:
         """A call that has timed out counts as completed, because it shows a lower bound of the latency."""
+        if self._reserved_bytes:
+            self._client.link.large_reads.buffers.reserved_bytes -= self._reserved_bytes
+            self._reserved_bytes = 0
         if (queue := self._queue) is not None and self._ticket is not None:
             self._queue = None
             queue.leave(self._ticket, has_completed)
@@ -223,6 +231,11 @@ class Execution:
         if ticket is not None and self._large_read is not None:
             # Other large reads wait for this one.
             ticket = ticket.for_second_line()
+        elif isinstance(operation, _LIMITED_READ_OPS) and operation.max_bytes:
+            if not self._reserved_bytes:
+                self._reserved_bytes = self._client.link.large_reads.buffers.reserve(operation.max_bytes)
+            if self._reserved_bytes < operation.max_bytes:
+                operation = operation._replace(max_bytes=self._reserved_bytes)
         self._request_id = self._client.link.request(
             caller, op_name, operation, on_reply, consistency, timeout_ms, ticket
         )

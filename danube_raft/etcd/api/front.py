@@ -151,7 +151,7 @@ class EtcdRouter:
         self._health_service = Health()
         self.redirects = Redirects()
         self.queue_by_path = {path: link.call_queues[kind] for path, kind in QUEUE_KIND_BY_PATH.items()}
-        for queue in link.call_queues.values():
+        for queue in (link.uploads, *link.call_queues.values()):
             queue.can_node_serve = self._can_node_serve
             queue.find_user = self._callers.find_user
 

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
+from time import monotonic
 from typing import Any
 
 from danube_raft.etcd.api.client import Client
@@ -46,14 +47,35 @@ class _UnaryCall:
     _ticket: Ticket | None = None
     """Set when the call leaves its queue, or passes it."""
     _request: Any = None
-    _is_waiting: bool = False
+    _waiting: tuple[CallQueue, OpenCall] | None = None
+    _is_long: bool = False
+    """Whether its connection counts it as a long message that waits."""
+    _upload_ticket: Ticket | None = None
 
     def on_long_message(self, message_bytes: int) -> None:
-        """Leave the rest of the message with its client until the call has its turn."""
+        """Leave the rest of the message with its client until the port has the memory for it."""
         exchange = self._call.exchange
         exchange.on_long_message = ignore
+        exchange.on_close = self._cancel
         exchange.withhold_credit()
-        self._wait_for_turn(message_bytes, MESSAGE_START_BYTES)
+        self._count_as_long()
+
+        uploads = self._client.link.uploads
+        if uploads.must_wait(exchange.connection, exchange.headers, message_bytes):
+            self._wait(uploads, partial(self._start_upload, message_bytes), exchange.arrived_at, message_bytes, 0)
+        else:
+            self._start_upload(message_bytes)
+
+    def _count_as_long(self) -> None:
+        if not self._is_long:
+            self._is_long = True
+            self._call.exchange.connection.count_long_messages(1)
+
+    def _start_upload(self, message_bytes: int) -> None:
+        exchange = self._call.exchange
+        self._upload_ticket = self._client.issue_ticket(exchange, message_bytes)
+        self._client.link.uploads.start_upload(self, self._upload_ticket, exchange.connection)
+        exchange.grant_credit(message_bytes)
 
     def on_request(self, request: Any) -> None:
         # A unary call has one message. Once work has started, later input must cause neither more work nor an error.
@@ -63,19 +85,32 @@ class _UnaryCall:
         call.on_end = ignore
         exchange.is_working = True
         self._request = request
+        if self._is_long:
+            # The message may have fitted in the initial window, and so have needed no turn.
+            self._withdraw()
+            self._client.link.uploads.mark_complete(self)
+            exchange.set_partial_bytes(0)
 
-        if self._ticket is not None and self._queue is not None:
-            if self._ticket.cost != exchange.message_bytes + REQUEST_OVERHEAD_BYTES:
-                # The message was compressed.
-                self._ticket = self._client.issue_ticket(exchange, exchange.message_bytes)
-            self._queue.finish_upload(self, self._ticket)
-            self._execute_in_turn()
-        elif not self._is_waiting:
-            is_release = self._detect_release is not None and self._detect_release(request)
-            if self._queue is None or is_release:
-                self._pass_queue(is_release)
-            else:
-                self._wait_for_turn(exchange.message_bytes, exchange.message_bytes)
+        is_release = self._detect_release is not None and self._detect_release(request)
+        if self._queue is None or is_release:
+            self._stop_waiting()
+            self._pass_queue(is_release)
+        elif self._queue.must_wait(exchange.connection, exchange.headers, exchange.message_bytes):
+            self._wait_for_turn(self._queue)
+        else:
+            self._take_turn()
+
+    def _wait_for_turn(self, queue: CallQueue) -> None:
+        exchange = self._call.exchange
+        if exchange.message_bytes > MESSAGE_START_BYTES:
+            self._count_as_long()
+        # The call counts as short for its user's share, or a window full of slow calls would never have room for it.
+        size_bytes = min(exchange.message_bytes, MESSAGE_START_BYTES)
+        if self._upload_ticket is None:
+            self._wait(queue, self._take_turn, exchange.arrived_at, size_bytes, exchange.message_bytes)
+        else:
+            # An upload has its memory. If it were late for its earlier wait, an overload would upload only to reject.
+            self._wait(queue, self._take_turn, monotonic(), size_bytes, 0)
 
     def _pass_queue(self, is_release: bool) -> None:
         self._queue = None
@@ -89,56 +124,56 @@ class _UnaryCall:
             self._client.link.rejections.record(exchange.caller.host)
             self._reject()
 
-    def _wait_for_turn(self, message_bytes: int, held_bytes: int) -> None:
-        queue = self._queue
-        assert queue is not None
+    def _wait(
+        self, queue: CallQueue, start: Callable[[], None], since: float, size_bytes: int, held_bytes: int
+    ) -> None:
         exchange = self._call.exchange
-        if not queue.must_wait(exchange.connection, exchange.headers, message_bytes):
-            self._take_turn(message_bytes)
-            return
-
-        self._is_waiting = True
         held_bytes += REQUEST_OVERHEAD_BYTES
-        start = partial(self._take_turn, message_bytes)
-        waiting_call = OpenCall(
-            start, self._reject, exchange.connection, -id(self), exchange.headers, exchange.arrived_at, held_bytes
+        call = OpenCall(
+            start, self._reject, exchange.connection, -id(self), exchange.headers, since, held_bytes, size_bytes
         )
-        exchange.on_close = partial(self._withdraw, queue, waiting_call)
-        queue.add({waiting_call.key: waiting_call}, held_bytes)
+        self._waiting = queue, call
+        exchange.on_close = self._cancel
+        queue.add({call.key: call}, held_bytes)
 
-    def _withdraw(self, queue: CallQueue, waiting_call: OpenCall) -> None:
-        queue.withdraw(waiting_call)
+    def _withdraw(self) -> None:
+        if self._waiting is not None:
+            queue, call = self._waiting
+            self._waiting = None
+            queue.withdraw(call)
+
+    def _stop_waiting(self) -> None:
+        """Return whatever the call holds before it starts."""
+        self._withdraw()
+        connection = self._call.exchange.connection
+        if self._is_long:
+            self._is_long = False
+            connection.count_long_messages(-1)
+        if self._upload_ticket is not None:
+            self._client.link.uploads.end_upload(self, self._upload_ticket, connection)
+            self._upload_ticket = None
+
+    def _cancel(self) -> None:
+        self._stop_waiting()
         self._call.finish(status=Status.CANCELLED, text="context canceled")
 
     def _reject(self) -> None:
+        self._stop_waiting()
         self._call.exchange.on_close = ignore
         self._call.finish(status=Status.RESOURCE_EXHAUSTED, text=TOO_MANY_REQUESTS)
 
-    def _take_turn(self, message_bytes: int) -> None:
+    def _take_turn(self) -> None:
         assert self._queue is not None
+        if self._is_long or self._waiting is not None:
+            self._stop_waiting()
         exchange = self._call.exchange
-        self._ticket = self._client.issue_ticket(exchange, message_bytes)
-        if self._request is None:
-            self._queue.enter_upload(self, self._ticket, exchange.connection)
-            exchange.on_close = self._abandon_upload
-            exchange.grant_credit()
-        else:
-            self._queue.enter(self._ticket)
-            self._execute_in_turn()
-
-    def _execute_in_turn(self) -> None:
-        assert self._ticket is not None
-        if self._is_costly and self._call.exchange.message_bytes > MESSAGE_START_BYTES:
-            self._call.exchange.on_close = self._leave_window
+        self._ticket = self._client.issue_ticket(exchange, exchange.message_bytes)
+        self._queue.enter(self._ticket)
+        if self._is_costly and exchange.message_bytes > MESSAGE_START_BYTES:
+            exchange.on_close = self._leave_window
             self._client.link.cpu_queue.add(self._ticket, self._execute)
         else:
             self._execute()
-
-    def _abandon_upload(self) -> None:
-        assert self._queue is not None
-        self._queue.leave_upload(self)
-        self._ticket = None
-        self._leave_window()
 
     def _leave_window(self) -> None:
         """The call has ended before its procedure started."""
@@ -185,7 +220,7 @@ class _UnaryCall:
         if type(response) in (ChunkedMessage, LargeResult):
             self._client.link.large_reads.send(self._call, response)
         else:
-            self._call.finish(response.SerializeToString())
+            self._client.link.large_reads.send_at_once(self._call, response.SerializeToString())
 
     def _on_error(self, error: EtcdError) -> None:
         if self._queue is None:

@@ -20,7 +20,7 @@ from danube_raft.etcd.grpc.limits import MAX_MESSAGE_BYTES
 HeaderFields: TypeAlias = Mapping[str, str]
 
 MAX_PART_BYTES = 64 << 10
-"""The most that a response in parts adds to the unsent data of its connection."""
+"""The most that a response in parts writes at a time."""
 OUTPUT_BUDGET_S = 0.002
 """After writing parts for this long, a response continues in the next event-loop iteration."""
 
@@ -57,6 +57,9 @@ class Connection:
         """The monotonic time of its last input. Only HTTP/2 sets it."""
         self.is_behind = False
         """Whether more of its input probably waits in the socket."""
+
+    def count_long_messages(self, change: int) -> None:
+        """Record that calls with a long message have begun to wait, or with a negative number, have ceased to."""
 
 
 class Exchange(ABC):
@@ -127,8 +130,8 @@ class Exchange(ABC):
     def withhold_credit(self) -> None:  # noqa: B027 -- HTTP/1.1 has no credit
         """Let the client send no more of this request until `grant_credit`."""
 
-    def grant_credit(self) -> None:  # noqa: B027
-        """Let the client send the rest of this request."""
+    def grant_credit(self, message_bytes: int = 0) -> None:  # noqa: B027
+        """Let the client send the rest of this request, and `message_bytes` more on its connection."""
 
     def set_partial_bytes(self, size: int) -> bool:  # noqa: ARG002
         """Set the number of bytes buffered for an incomplete message. Returns whether that is within the limit."""
@@ -139,7 +142,7 @@ class Exchange(ABC):
         """Send the response status and headers."""
 
     @abstractmethod
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes | memoryview) -> None:
         """Send a chunk of the response body. It is buffered while the client is not reading."""
 
     @abstractmethod
@@ -153,7 +156,7 @@ class Exchange(ABC):
     @property
     @abstractmethod
     def connection_unsent_bytes(self) -> int:
-        """The data that all responses on this connection have queued."""
+        """The data that the responses on this connection have queued, except for those in parts."""
 
     def finish_with_parts(
         self, parts: Iterable[bytes], on_progress: Callable[[int], None], trailers: HeaderFields | None = None
@@ -175,10 +178,10 @@ class Exchange(ABC):
         self.finish(trailers)
 
 
-def _split_parts(parts: Iterable[bytes]) -> Iterator[bytes]:
+def _split_parts(parts: Iterable[bytes]) -> Iterator[memoryview]:
     for part in parts:
         for offset in range(0, len(part), MAX_PART_BYTES):
-            yield part[offset : offset + MAX_PART_BYTES]
+            yield memoryview(part)[offset : offset + MAX_PART_BYTES]
 
 
 @dataclass(eq=False, repr=False)
@@ -186,7 +189,7 @@ class _PartWriter:
     """Writes the parts of a response as fast as the client reads them."""
 
     _exchange: Exchange
-    _parts: Iterator[bytes]
+    _parts: Iterator[memoryview]
     _on_progress: Callable[[int], None]
     _trailers: HeaderFields | None
     _unsent_bytes: int = 0
@@ -207,7 +210,7 @@ class _PartWriter:
             if monotonic() > deadline:
                 get_running_loop().call_soon(self._write_parts)
                 return
-            if part := next(self._parts, b""):
+            if part := next(self._parts, None):
                 self._unsent_bytes = len(part)
                 exchange.write(part)
             else:

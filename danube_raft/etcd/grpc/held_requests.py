@@ -5,8 +5,8 @@
                                                 └── RST_STREAM, or the connection is lost
 
 In an overload, nine calls in ten never become more than this, so their cost decides how many of the others are served.
-`take_frames` therefore is one loop that calls almost no function. It takes only frames of the usual shape, with the
-whole message in one DATA frame. Any other frame turns its request into a `Stream` at once, so that `http2.py` alone
+`take_frames` therefore is one loop that calls almost no function. It takes only frames of the usual shape, with a
+short message in one DATA frame. Any other frame turns its request into a `Stream` at once, so that `http2.py` alone
 decides what is valid.
 """
 
@@ -26,7 +26,7 @@ from danube_raft.etcd.grpc.frames import (
     FrameType,
 )
 from danube_raft.etcd.grpc.headers import HeaderDecoder, Headers
-from danube_raft.etcd.grpc.limits import MAX_FRAME_BYTES
+from danube_raft.etcd.grpc.limits import MESSAGE_START_BYTES
 from danube_raft.etcd.grpc.streams import Streams
 
 MAX_WINDOW_INCREMENT: Final = 1 << 24
@@ -122,7 +122,7 @@ class HeldRequests:
             length_and_type, flags, stream_id = unpack_frame_header(data, offset)
             payload_bytes = length_and_type >> 8
             end_offset = payload_offset + payload_bytes
-            if end_offset > total_bytes or payload_bytes > MAX_FRAME_BYTES:
+            if end_offset > total_bytes or payload_bytes > MESSAGE_START_BYTES:
                 break
             frame_type = length_and_type & 0xFF
 

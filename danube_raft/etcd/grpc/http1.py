@@ -45,9 +45,9 @@ class Http1Exchange(Exchange):
         self.connection.partial_message_bytes = size
         return True
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes | memoryview) -> None:
         if not self.is_finished:
-            self._write_encoded(self.connection.encode(h11.Data(data=data)))
+            self._write_encoded(self.connection.encode(h11.Data(data=bytes(data))))
 
     def _write_encoded(self, data: bytes) -> None:
         connection = self.connection

@@ -27,7 +27,7 @@ from danube_raft.etcd.grpc.frames import (
 )
 from danube_raft.etcd.grpc.headers import HeaderDecoder
 from danube_raft.etcd.grpc.held_requests import NO_QUEUES, HeldRequest, HeldRequests, HoldingConnection, QueueByPath
-from danube_raft.etcd.grpc.streams import INITIAL_WINDOW_BYTES, Stream
+from danube_raft.etcd.grpc.streams import Stream
 
 _FRAME_TYPE_OFFSET = 3
 _HEADERS_FRAME_TYPE = int(FrameType.HEADERS)
@@ -68,8 +68,9 @@ class Http2(HoldingConnection):
         """Whether the preface has arrived."""
         self.last_stream_id = 0
         """The highest stream ID that the client has opened."""
-        self._bytes_since_window_update = 0
-        """Bytes received since the last WINDOW_UPDATE for the connection."""
+        self._long_message_count = 0
+        self._initial_receive_window = limits.OPEN_WINDOW_BYTES
+        self._unacknowledged_settings_count = 0
         self._partial_headers: _PartialHeaders | None = None
         self._is_draining = False
 
@@ -92,14 +93,29 @@ class Http2(HoldingConnection):
 
     # ---------------------------------------------------------------- sending
 
-    def _send_settings(self) -> None:
+    def _send_opening(self) -> None:
         self.max_calls = max(self.max_calls, self.buffers.memory.request_bytes // (2 * limits.MESSAGE_START_BYTES))
-        settings = (
+        self._send_settings(
             (Setting.HEADER_TABLE_SIZE, 0),
             (Setting.MAX_CONCURRENT_STREAMS, self.max_calls),
-            (Setting.INITIAL_WINDOW_SIZE, limits.MESSAGE_START_BYTES),
+            (Setting.INITIAL_WINDOW_SIZE, self._initial_receive_window),
             (Setting.MAX_HEADER_LIST_SIZE, limits.MAX_HEADER_BYTES),
         )
+        self.count_received_data(0)
+
+    def count_long_messages(self, change: int) -> None:
+        self._long_message_count += change
+        window = self._initial_receive_window
+        if self._long_message_count > limits.MAX_WAITING_LONG_MESSAGES:
+            window = limits.MESSAGE_START_BYTES
+        elif self._long_message_count <= limits.MAX_WAITING_LONG_MESSAGES // 4:
+            window = limits.OPEN_WINDOW_BYTES
+        if window != self._initial_receive_window:
+            self._initial_receive_window = window
+            self._send_settings((Setting.INITIAL_WINDOW_SIZE, window))
+
+    def _send_settings(self, *settings: tuple[Setting, int]) -> None:
+        self._unacknowledged_settings_count += 1
         payload = b"".join(frames.SETTING_STRUCT.pack(name, value) for name, value in settings)
         self.write(pack_frame(FrameType.SETTINGS, flags=0, stream_id=0, payload=payload))
 
@@ -131,8 +147,7 @@ class Http2(HoldingConnection):
 
             self.has_received_opening = True
             offset = len(PREFACE)
-            self._send_settings()
-            self._send_window_update(limits.RECEIVE_WINDOW_BYTES - INITIAL_WINDOW_BYTES)
+            self._send_opening()
 
         unprocessed_offset = self._process_frames(data, offset)
         self._buffer = data[unprocessed_offset:]
@@ -194,15 +209,14 @@ class Http2(HoldingConnection):
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "the stream was never opened")
         return stream
 
-    def _send_window_update(self, increment: int) -> None:
-        self.write(pack_frame(FrameType.WINDOW_UPDATE, 0, 0, UINT32.pack(increment)))
-
     def count_received_data(self, size_bytes: int) -> None:
-        """Restore the receive window of the connection once half of it is used."""
-        self._bytes_since_window_update += size_bytes
-        if self._bytes_since_window_update > limits.RECEIVE_WINDOW_BYTES // 2:
-            self._send_window_update(self._bytes_since_window_update)
-            self._bytes_since_window_update = 0
+        """Restore the receive window of the connection once a quarter of it is used."""
+        self.receive_window -= size_bytes
+        window = self.buffers.memory.request_bytes // limits.CONNECTION_WINDOW_DIVISOR
+        if window < limits.MIN_CONNECTION_WINDOW_BYTES:  # noqa: PLR1730 -- without a call
+            window = limits.MIN_CONNECTION_WINDOW_BYTES
+        if 4 * self.receive_window < 3 * window:
+            self.grant_credit(window - self.receive_window)
 
     def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
         size = len(payload)
@@ -220,8 +234,7 @@ class Http2(HoldingConnection):
         data = strip_padding(payload) if flags & PADDED else payload
         stream.received_bytes += len(data)
         stream.receive_window -= size
-        # A client may use the default window until it has received the settings.
-        if stream.receive_window < -INITIAL_WINDOW_BYTES:
+        if stream.receive_window < limits.MESSAGE_START_BYTES - limits.OPEN_WINDOW_BYTES:
             raise StreamFault(ErrorCode.FLOW_CONTROL_ERROR)
         if flags & END_STREAM:
             self._complete_request(stream)
@@ -344,7 +357,10 @@ class Http2(HoldingConnection):
             self._abort_stream(stream)
 
     def _on_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
-        self._count_control_frame()
+        if flags & ACK and self._unacknowledged_settings_count:
+            self._unacknowledged_settings_count -= 1
+        else:
+            self._count_control_frame()
         if stream_id:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "SETTINGS must be sent on stream 0")
         if len(payload) % frames.SETTING_STRUCT.size or (flags & ACK and payload):

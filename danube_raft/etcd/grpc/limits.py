@@ -15,10 +15,18 @@ A cancelled request counts until its work is done, because a client could otherw
 resetting streams. A client queues further calls itself, where their deadlines run unseen."""
 MAX_MESSAGE_BYTES = 2 << 20
 """The default of `Exchange.max_message_bytes`, and the maximum size of a request body that no handler reads."""
+OPEN_WINDOW_BYTES = 72 << 10
+"""The initial receive window of a stream. A value of 64 KiB fits with its key, and so takes one round trip."""
 MESSAGE_START_BYTES = 8 << 10
-"""The initial receive window of a stream. A longer message waits at its client until its call has its turn."""
+"""A longer message is *long*. This is the initial receive window while a connection has many long messages waiting,
+so that the rest of a burst waits at its client."""
+MAX_WAITING_LONG_MESSAGES = 8
 RECEIVE_WINDOW_BYTES = 16 << 20
-"""The receive window of the connection, and of a stream that has been granted credit."""
+"""The receive window of a stream that has been granted credit, and the largest of a connection."""
+MIN_CONNECTION_WINDOW_BYTES = 256 << 10
+CONNECTION_WINDOW_DIVISOR = 128
+"""Besides its grants, a connection's window is the memory for requests divided by this number. It bounds what a burst
+sends before its client has received the smaller initial window."""
 MAX_CONTROL_FRAMES_PER_S = 2_000
 """Frames per second that carry no request: settings, priorities, empty data and pings.
 

@@ -4,6 +4,9 @@ The periodic check of the limits visits only active connections, so an idle conn
 becomes active when it opens, receives, sends or queues data. It stays active until a check finds no buffered data, no
 running timeout and no rate limit that has yet to recover.
 
+A connection that keeps reading is never closed. One that has stopped is closed, the largest first, while watches or
+large reads wait for the memory that it holds. Otherwise it has `SLOW_READER_TIMEOUT_S`.
+
 A full port has a reserve for the owners of few connections. A connection belongs to its host, until a certificate names
 its user. Tokens do not count, because a client that is rejected only at its first call would not try another node.
 """
@@ -33,10 +36,13 @@ from danube_raft.etcd.grpc.send_buffers import CREDIT_FRACTION, SendBuffers
 
 LIMIT_CHECK_INTERVAL_S = 1.0
 """Interval between checks of the connection limits."""
-SLOW_BUFFER_CHECKS = 3
-"""A connection is slow if it needs more than this many intervals to transfer as much as it buffers."""
-STALLED_BUFFER_CHECKS = 30
-"""A connection that needs more than this many intervals has almost stopped."""
+SLOW_UPLOAD_CHECKS = 3
+"""An upload is slow if it needs more than this many intervals to send as much as the port buffers of it."""
+STOPPED_READER_CHECKS = 3
+"""A client has stopped reading if it has accepted nothing for this many intervals."""
+MAX_KERNEL_UNSENT_BYTES = 128 << 10
+"""The kernel would otherwise take megabytes, which count against the node's cgroup, and report a slow client's progress
+only when a third of them has left."""
 FLUSH_THRESHOLD_BYTES = 128 << 10
 """Larger output is flushed before the event-loop iteration ends, so that the transport can apply backpressure."""
 INPUT_BUDGET_S = 0.003
@@ -58,14 +64,16 @@ log = logging.getLogger("danube_raft.etcd")
 class BufferUsage(NamedTuple):
     """The memory that a connection holds."""
 
-    is_slow: bool
-    """Whether it has held the memory since the previous check, and has transferred little of it."""
-    is_stalled: bool
+    is_sending_slowly: bool
+    has_stopped_reading: bool
     request_bytes: int
     """Incomplete messages."""
     response_bytes: int
     large_bytes: int
-    """The part of the responses that large reads hold."""
+    """The responses of large reads, which `response_bytes` leaves out."""
+
+
+_NO_USAGE = BufferUsage(False, False, request_bytes=0, response_bytes=0, large_bytes=0)
 
 
 class Owner(NamedTuple):
@@ -88,10 +96,12 @@ class HttpConnection(asyncio.Protocol):
         self._output_bytes = 0
         self._is_flush_scheduled = False
         """Whether a flush of `_output_chunks` is scheduled for the end of this iteration."""
-        self._transferred_bytes = 0
-        """The traffic since the last check of the limits."""
-        self._last_buffered_bytes = 0
-        """The size of the buffers at the last check of the limits."""
+        self._received_bytes = 0
+        """The input since the last check of the limits."""
+        self._unconfirmed_bytes = 0
+        """What the transport held at the last check, and what it has been given since."""
+        self._unread_checks = 0
+        self._last_usage = _NO_USAGE
         self._charged_bytes = 0
         """The part of the transport's buffer that `GrpcPort.buffers` knows."""
 
@@ -103,7 +113,6 @@ class HttpConnection(asyncio.Protocol):
 
         self.owner = Owner()
         self.opened_at = 0.0
-        self._writing_paused_at = 0.0
         self._is_writing_paused = False
 
     # ---------------------------------------------------------------- called by asyncio
@@ -112,7 +121,6 @@ class HttpConnection(asyncio.Protocol):
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
         self.opened_at = self._loop.time()
-        self._writing_paused_at = self.opened_at
 
         host = peer_host(transport.get_extra_info("peername"))
         session = transport.get_extra_info("ssl_object")
@@ -134,9 +142,7 @@ class HttpConnection(asyncio.Protocol):
         self._charge(0)
 
     def data_received(self, data: bytes) -> None:
-        if self._last_buffered_bytes:
-            self._transferred_bytes += len(data)
-
+        self._received_bytes += len(data)
         if self._protocol is None:
             if not self._is_admitted:
                 return
@@ -205,7 +211,6 @@ class HttpConnection(asyncio.Protocol):
     def pause_writing(self) -> None:
         self._mark_active()
         self._is_writing_paused = True
-        self._writing_paused_at = self._loop.time()
         if self._protocol is not None:
             self._protocol.is_paused = True
 
@@ -236,7 +241,7 @@ class HttpConnection(asyncio.Protocol):
 
     def flush(self) -> None:
         """Hand the buffered output to the transport."""
-        self._transferred_bytes += self._output_bytes
+        self._unconfirmed_bytes += self._output_bytes
         output = self._output_chunks
         self._output_chunks = []
         self._output_bytes = 0
@@ -253,8 +258,6 @@ class HttpConnection(asyncio.Protocol):
         buffered_bytes = self._transport.get_write_buffer_size() + self._output_bytes
         if isinstance(self._protocol, Http1):
             self._protocol.unsent_bytes = min(self._protocol.unsent_bytes, buffered_bytes)
-        # Sent bytes count as traffic when they enter the transport, so a long queue in it would look stalled.
-        self._transferred_bytes += max(0, self._charged_bytes - buffered_bytes)
         self._charge(buffered_bytes)
 
     def _charge(self, buffered_bytes: int) -> None:
@@ -275,17 +278,31 @@ class HttpConnection(asyncio.Protocol):
         protocol = self._protocol
         request_bytes = 0 if protocol is None else protocol.partial_message_bytes
         large_bytes = 0 if protocol is None else protocol.held_bytes
-        response_bytes = self._charged_bytes + large_bytes
+        response_bytes = self._charged_bytes
         if isinstance(protocol, Http2):
             response_bytes += protocol.unsent_bytes
 
-        buffered_bytes = request_bytes + response_bytes
-        kept_bytes = min(buffered_bytes, self._last_buffered_bytes)
-        is_slow = self._transferred_bytes * SLOW_BUFFER_CHECKS < kept_bytes
-        is_stalled = self._transferred_bytes * STALLED_BUFFER_CHECKS < kept_bytes
-        self._transferred_bytes = 0
-        self._last_buffered_bytes = buffered_bytes
-        return BufferUsage(is_slow, is_stalled, request_bytes, response_bytes, large_bytes)
+        is_unread = not self._check_progress() and response_bytes + large_bytes > 0
+        self._unread_checks = self._unread_checks + 1 if is_unread else 0
+        self._last_usage = BufferUsage(
+            self._received_bytes * SLOW_UPLOAD_CHECKS < min(request_bytes, self._last_usage.request_bytes),
+            self._unread_checks >= STOPPED_READER_CHECKS,
+            request_bytes,
+            response_bytes,
+            large_bytes,
+        )
+        self._received_bytes = 0
+        return self._last_usage
+
+    def _check_progress(self) -> bool:
+        """Whether the client has accepted response data since the last check."""
+        buffered_bytes = self._transport.get_write_buffer_size()
+        has_transport_sent = buffered_bytes < self._unconfirmed_bytes
+        self._unconfirmed_bytes = buffered_bytes
+        if isinstance(self._protocol, Http2):
+            # A client that grants no window still accepts the acks of its pings.
+            return self._protocol.has_sent_queued_data or (has_transport_sent and self._is_writing_paused)
+        return has_transport_sent
 
     def abort(self) -> None:
         """Close the connection and discard buffered output."""
@@ -298,10 +315,11 @@ class HttpConnection(asyncio.Protocol):
         has_recovered = not isinstance(self._protocol, Http2) or self._protocol.refresh_rate_limits()
         has_received_opening = self._protocol is not None and self._protocol.has_received_opening
         has_preface_timed_out = not has_received_opening and now - self.opened_at > limits.PREFACE_TIMEOUT_S
-        has_reader_timed_out = self._is_writing_paused and now - self._writing_paused_at > limits.SLOW_READER_TIMEOUT_S
+        unread_s = self._unread_checks * LIMIT_CHECK_INTERVAL_S
+        has_reader_timed_out = self._is_writing_paused and unread_s > limits.SLOW_READER_TIMEOUT_S
         if has_preface_timed_out or has_reader_timed_out:
             self._transport.abort()
-        return self._last_buffered_bytes > 0 or not has_received_opening or not has_recovered
+        return any(self._last_usage) or not has_received_opening or not has_recovered
 
     def drain(self) -> bool:
         """Start draining the connection. Returns whether it is idle and can be closed."""
@@ -325,6 +343,7 @@ def _configure_socket(connection: socket.socket) -> None:
         return
     # asyncio sets this only if the listening socket specifies its protocol. Without it, a response may take 40 ms.
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_KERNEL_UNSENT_BYTES)
     timeout_s = int(limits.UNREACHABLE_TIMEOUT_S)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, timeout_s // 4)
@@ -335,12 +354,13 @@ def _configure_socket(connection: socket.socket) -> None:
 def _close_largest(
     usages: dict[HttpConnection, BufferUsage], get_bytes: Callable[[BufferUsage], int], excess_bytes: int, content: str
 ) -> None:
-    """Close connections until `excess_bytes` are freed: the slow ones first, and of those the largest."""
+    """Close connections until `excess_bytes` are freed: slow uploads first, and of those the largest."""
     if excess_bytes <= 0:
         return
     closed_count = 0
     freed_bytes = 0
-    for connection, usage in sorted(usages.items(), key=lambda item: (not item[1].is_slow, -get_bytes(item[1]))):
+    ranking = sorted(usages.items(), key=lambda item: (not item[1].is_sending_slowly, -get_bytes(item[1])))
+    for connection, usage in ranking:
         if freed_bytes < excess_bytes and get_bytes(usage):
             connection.abort()
             freed_bytes += get_bytes(usage)
@@ -524,21 +544,18 @@ class GrpcPort:
         buffers.add(0)
         usages = {connection: connection.check_buffers() for connection in tuple(self.active_connections)}
 
-        # Uploads cannot be paused, so even those that are not slow may have to go.
+        # The uploads of streams and of JSON have no queue, so even those that are not slow may have to go.
         excess_bytes = sum(usage.request_bytes for usage in usages.values()) - buffers.memory.request_bytes
         _close_largest(usages, attrgetter("request_bytes"), excess_bytes, "incomplete requests")
 
+        stopped_usages = {connection: usage for connection, usage in usages.items() if usage.has_stopped_reading}
         if buffers.is_full:
-            slow_usages = {connection: usage for connection, usage in usages.items() if usage.is_slow}
             excess_bytes = buffers.total_bytes - int(CREDIT_FRACTION * buffers.memory.response_bytes)
-            _close_largest(slow_usages, attrgetter("response_bytes"), excess_bytes, "unread responses")
-        elif buffers.read_wait_checks:
+            _close_largest(stopped_usages, attrgetter("response_bytes"), excess_bytes, "unread responses")
+        if buffers.is_large_read_waiting():
             # With only a little room, the next read would soon wait again.
             excess_bytes = sum(usage.large_bytes for usage in usages.values()) * 3 // 4
-            stalled_usages = {connection: usage for connection, usage in usages.items() if usage.is_stalled}
-            _close_largest(stalled_usages, attrgetter("large_bytes"), excess_bytes, "unread responses")
-        if buffers.read_wait_checks is not None:
-            buffers.read_wait_checks += 1
+            _close_largest(stopped_usages, attrgetter("large_bytes"), excess_bytes, "unread responses")
 
     async def drain(self, wait_s: float) -> None:
         """Stop listening, and close each connection once its requests are complete, or after `wait_s` seconds."""

@@ -1,7 +1,8 @@
 """The streams of an HTTP/2 connection, and flow control for their responses (RFC 9113, 5.2).
 
 Invariants:
-- `unsent_bytes` is the total size of the streams' queues. Data is sent as far as both windows and the transport allow.
+- Data is sent as far as both windows and the transport allow.
+- `unsent_bytes` is the total size of the streams' queues, except for responses in parts, which their owner counts.
 - A stream is in `_blocked_streams` while it has queued data that cannot be sent.
 - `cancelled_but_running_count` counts cancelled requests whose work is still in progress:
   `len(streams) + cancelled_but_running_count ≤ max_calls`.
@@ -51,10 +52,12 @@ class Stream(Exchange):
     __slots__ = (
         "_final_frame",
         "_has_sent_headers",
+        "_is_in_parts",
         "_partial_message_bytes",
         "_queue",
         "_queued_bytes",
         "_unread_checks",
+        "_waiting_bytes",
         "connection",
         "is_closed",
         "is_credit_withheld",
@@ -72,6 +75,7 @@ class Stream(Exchange):
         """The remaining send window of this stream."""
         self.received_bytes = 0
         self.receive_window = limits.MESSAGE_START_BYTES
+        """What the client may send for certain. It may have had a larger initial window."""
         self.is_credit_withheld = False
         self.is_request_complete = False
         """Whether the client has sent END_STREAM."""
@@ -84,9 +88,12 @@ class Stream(Exchange):
         self._final_frame: bytes | None = None
         """The final frame, set once the response is complete."""
         self._has_sent_headers = False
+        self._is_in_parts = False
         self._unread_checks = 0
         """The checks since the client last accepted queued data."""
         self._partial_message_bytes = 0
+        self._waiting_bytes = 0
+        """The start of a message that waits for credit. It is held in the memory for requests."""
 
     def has_large_backlog(self) -> bool:
         """Whether more than one frame of data is queued."""
@@ -95,20 +102,27 @@ class Stream(Exchange):
     def withhold_credit(self) -> None:
         self.is_credit_withheld = True
 
-    def grant_credit(self) -> None:
+    def grant_credit(self, message_bytes: int = 0) -> None:
         self.is_credit_withheld = False
         increment = limits.RECEIVE_WINDOW_BYTES - self.receive_window
         if increment and not (self.is_closed or self.is_request_complete):
             self.receive_window += increment
             self.connection.write(pack_frame(FrameType.WINDOW_UPDATE, 0, self.stream_id, UINT32.pack(increment)))
+            self.connection.grant_credit(message_bytes)
 
     def set_partial_bytes(self, size: int) -> bool:
-        if self.is_credit_withheld:
-            return True  # The queue of its call has charged the start of the message.
         connection = self.connection
+        memory = connection.buffers.memory
+        if self._waiting_bytes:
+            memory.release(connection, self._waiting_bytes)
+            self._waiting_bytes = 0
+        if self.is_credit_withheld and size:
+            self._waiting_bytes = size if memory.try_hold(connection, size) else 0
+            return bool(self._waiting_bytes)
+
         connection.partial_message_bytes += size - self._partial_message_bytes
         self._partial_message_bytes = size
-        return connection.partial_message_bytes <= max(connection.buffers.memory.request_bytes, self.max_message_bytes)
+        return connection.partial_message_bytes <= max(memory.request_bytes, self.max_message_bytes)
 
     def send_headers(self, status: int, fields: HeaderFields) -> None:
         if not self.is_finished and not self._has_sent_headers:
@@ -139,22 +153,26 @@ class Stream(Exchange):
         self, parts: Iterable[bytes], on_progress: Callable[[int], None], trailers: HeaderFields | None = None
     ) -> None:
         self._end_work()
+        # Earlier data of a stream must leave `unsent_bytes` as it has entered it.
+        assert not self._queued_bytes
+        self._is_in_parts = True
         super().finish_with_parts(parts, on_progress, trailers)
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes | memoryview) -> None:
         connection = self.connection
         size = len(data)
         if not size or self.is_finished:
             return
-        if self._queued_bytes + size > limits.MAX_FRAME_BYTES and connection.is_over_limit():
-            self.abort()
-            return
+        if not self._is_in_parts:
+            if self._queued_bytes + size > limits.MAX_FRAME_BYTES and connection.is_over_limit():
+                self.abort()
+                return
+            connection.unsent_bytes += size
 
         if self._queue is None:
             self._queue = deque()
         self._queue.append(data)
         self._queued_bytes += size
-        connection.unsent_bytes += size
         self.send()
 
     def finish(self, trailers: HeaderFields | None = None) -> None:
@@ -238,7 +256,8 @@ class Stream(Exchange):
             self.window -= size
             self._queued_bytes -= size
             self._unread_checks = 0
-            connection.unsent_bytes -= size
+            if not self._is_in_parts:
+                connection.unsent_bytes -= size
             connection.has_sent_since_ping = True
             connection.has_sent_queued_data = True
             connection.write(FRAME_HEADER.pack(size << 8 | _DATA_FRAME_TYPE, 0, self.stream_id) + data)
@@ -256,7 +275,8 @@ class Stream(Exchange):
         self.is_finished = True
         self.is_closed = True
         self.set_partial_bytes(0)
-        self.connection.unsent_bytes -= self._queued_bytes
+        if not self._is_in_parts:
+            self.connection.unsent_bytes -= self._queued_bytes
         self._queue = None
         self._queued_bytes = 0
         self.connection.update_charge()
@@ -272,10 +292,12 @@ class Streams(Connection):
         self.max_calls = limits.MIN_CONCURRENT_CALLS
         self.charged_bytes = 0
         """The part of `unsent_bytes` that `buffers` knows: all but what is about to be sent at once."""
+        self._excess_bytes = 0
         self.write = write
         """Sends bytes. They may be buffered, but are never dropped while the connection is open."""
         self.window = INITIAL_WINDOW_BYTES
         """The remaining send window of the connection."""
+        self.receive_window = INITIAL_WINDOW_BYTES
         self.initial_window = INITIAL_WINDOW_BYTES
         """The initial send window of a new stream."""
         self.max_frame_bytes = limits.MAX_FRAME_BYTES
@@ -309,7 +331,15 @@ class Streams(Connection):
         """Report the queued data to `buffers`."""
         change_bytes = self.unsent_bytes - self.charged_bytes
         self.charged_bytes = self.unsent_bytes
-        self.buffers.add(change_bytes)
+        excess_bytes = self.buffers.find_excess(self.unsent_bytes)
+        self.buffers.add(change_bytes, excess_bytes - self._excess_bytes)
+        self._excess_bytes = excess_bytes
+
+    def grant_credit(self, size_bytes: int) -> None:
+        """Add to the receive window of the connection."""
+        if (increment := min(size_bytes, limits.RECEIVE_WINDOW_BYTES - self.receive_window)) > 0:
+            self.receive_window += increment
+            self.write(pack_frame(FrameType.WINDOW_UPDATE, 0, 0, UINT32.pack(increment)))
 
     def check_unread_streams(self) -> None:
         """Called once a second."""
@@ -334,7 +364,7 @@ class Streams(Connection):
         """Close a stream whose response has been sent."""
         stream.is_finished = True
         stream.is_closed = True
-        if self.partial_message_bytes:
+        if self.partial_message_bytes or stream.is_credit_withheld:
             stream.set_partial_bytes(0)
         self.streams.pop(stream.stream_id, None)
         if self._blocked_streams:

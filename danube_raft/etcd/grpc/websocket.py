@@ -102,9 +102,9 @@ class WebSocketExchange(Http1Exchange):
         self._control_frame_count += 1
         return self._control_frame_count > limits.MAX_CONTROL_FRAMES_PER_S
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes | memoryview) -> None:
         if not self.is_finished:
-            self._write_encoded(self._protocol.send(TextMessage(data.decode())))
+            self._write_encoded(self._protocol.send(TextMessage(str(data, "utf-8"))))
 
     def finish(self, trailers: HeaderFields | None = None) -> None:  # noqa: ARG002
         self._close(CloseReason.NORMAL_CLOSURE)

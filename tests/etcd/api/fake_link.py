@@ -8,13 +8,14 @@ from danube_raft.etcd.api.flow.call_queue import CallQueue
 from danube_raft.etcd.api.flow.cpu_queue import CpuQueue
 from danube_raft.etcd.api.flow.large_read_queue import LargeReads
 from danube_raft.etcd.api.flow.rejections import Rejections
+from danube_raft.etcd.api.flow.upload_queue import UploadQueue
 from danube_raft.flow.memory import MemoryAccount
 from danube_raft.wire.declarations import READ, WRITE
 from tests.support.etcd.http2_client import REQUEST, Client
 
 
 def create_call_queues(link):
-    return {kind: CallQueue(link.memory, link.rejections, 1 << 30) for kind in (READ, WRITE)}
+    return {kind: CallQueue(link.memory, link.rejections, link.large_reads.backlogs, 1 << 30) for kind in (READ, WRITE)}
 
 
 class FakeLink:
@@ -26,8 +27,9 @@ class FakeLink:
     def __init__(self):
         self.memory = MemoryAccount()
         self.rejections = Rejections()
-        self.call_queues = create_call_queues(self)
         self.large_reads = LargeReads(self.memory)
+        self.uploads = UploadQueue(self.memory, self.rejections)
+        self.call_queues = create_call_queues(self)
         self.cpu_queue = CpuQueue()
         self.one_way_requests = []
         self.watch_callbacks = []

@@ -4,6 +4,7 @@ from danube_raft.etcd.api.flow.cpu_queue import CpuQueue
 from danube_raft.etcd.api.flow.large_read_queue import LargeReads
 from danube_raft.etcd.api.flow.node_link import CONNECTION_LOST_REPLY
 from danube_raft.etcd.api.flow.rejections import Rejections
+from danube_raft.etcd.api.flow.upload_queue import UploadQueue
 from danube_raft.flow.memory import MemoryAccount
 from danube_raft.wire.client import REPLY_REQUEST_ID
 from tests.etcd.api.fake_link import create_call_queues
@@ -17,8 +18,9 @@ class SteppedLink:
         self.node = node
         self.memory = MemoryAccount()
         self.rejections = Rejections()
-        self.call_queues = create_call_queues(self)
         self.large_reads = LargeReads(self.memory)
+        self.uploads = UploadQueue(self.memory, self.rejections)
+        self.call_queues = create_call_queues(self)
         self.cpu_queue = CpuQueue()
         self.op_names = set()
         self._callbacks = {}

@@ -20,13 +20,14 @@ from danube_raft.etcd.api.flow.large_read_queue import LONG_READ
 from danube_raft.etcd.api.records import translate_error
 from danube_raft.etcd.api.txn import txn as serve_txn
 from danube_raft.etcd.api.unary import serve_unary
-from danube_raft.etcd.grpc import limits
+from danube_raft.etcd.grpc import limits, send_buffers
 from danube_raft.etcd.grpc.call import GrpcCall, Status
 from danube_raft.etcd.grpc.frames import ErrorCode
 from danube_raft.kv import transaction
 from danube_raft.kv.record import DELETE_RESERVE_BYTES_PER_KEY
 from danube_raft.node.memory_budget import MAX_RESERVE_BYTES
 from danube_raft.node.system.memory import MemoryLimit
+from tests.etcd.api.event_loop import next_iteration
 from tests.etcd.api.stepped_link import SteppedLink
 from tests.support.etcd.http2_client import REQUEST
 from tests.support.etcd.http2_client import Client as Connection
@@ -107,7 +108,7 @@ class Port:
     def step(self):
         self.node.advance(1)
         has_replies = self.link.deliver_replies()
-        self.peak_held_bytes = max(self.peak_held_bytes, self.buffers.large_bytes)
+        self.peak_held_bytes = max(self.peak_held_bytes, self.link.large_reads.total_bytes)
         for connection in self.connections:
             connection.step()
         return has_replies
@@ -126,7 +127,7 @@ class Port:
         """Start lists of clients that do not read, until large reads must wait."""
         calls = [self.start(self.connect(is_reading=False)) for _ in range(5)]
         self.settle()
-        assert not self.buffers.has_room_for_reads
+        assert not self.long_reads.has_room
         return calls
 
     def is_reading_pages(self):
@@ -149,9 +150,10 @@ def port(monkeypatch):
             port.call("Txn", success=puts[first : first + KEY_COUNT // 2])
         yield port
     for queue in port.link.large_reads.queues.values():
-        assert not any((queue._readers, list(queue._waiting), queue._passed_over, queue._unsent_bytes))
-        assert not any((queue._waiting_bytes, queue._shared_lists.counts, queue._shared_lists.outcomes))
-    assert (port.buffers.total_bytes, port.buffers.large_bytes, port.link.large_reads.uncharged_bytes) == (0, 0, 0)
+        assert not any((queue._readers, list(queue._waiting), queue._passed_over, queue.responses.bytes_by_connection))
+        assert not any((queue._shared_lists.counts, queue._shared_lists.outcomes))
+    assert (port.buffers.total_bytes, port.buffers.reserved_bytes, port.memory._held_request_bytes) == (0, 0, 0)
+    assert not port.link.large_reads.backlogs.bytes_by_connection
 
 
 @pytest.mark.parametrize("share_bytes", [LIST_BYTES // 2, 8 * LIST_BYTES])
@@ -178,7 +180,7 @@ def test_random_clients_are_all_served_within_the_share(port, seed):
         if rng.random() < 0.3 and not call.is_done:
             call.connection.h2.reset_stream(call.stream_id)
             del calls[index]
-    assert port.peak_held_bytes < 3 * port.memory.response_bytes // 4
+    assert port.peak_held_bytes < port.memory.response_bytes // 2 + large_read_queue.MIN_CONNECTIONS * LIST_BYTES
 
     for connection in connections:
         set_reading(connection, True)
@@ -208,13 +210,14 @@ def test_unread_response_of_any_size_blocks_nobody(port):
     assert len(port.call("Range", **ALL_KEYS).response.kvs) == KEY_COUNT
 
 
-def test_unsent_responses_delay_only_large_reads(port):
+def test_unsent_lists_delay_only_long_reads(port):
     unread_calls = port.fill_memory()
     waiting = port.start()
     assert port.call("Put", key=b"small", value=bytes(100)).response.header.revision
     assert port.call("Range", key=b"small").response.count == 1
     assert port.call("Range", **ALL_KEYS, count_only=True).response.count == KEY_COUNT
-    assert (waiting.is_done, port.buffers.read_wait_checks) == (False, 0)
+    assert len(port.call("Range", **ALL_KEYS, limit=2).response.kvs) == 2
+    assert (waiting.is_done, port.buffers.is_large_read_waiting()) == (False, True)
     for call in unread_calls:
         set_reading(call.connection, True)
     port.settle()
@@ -234,7 +237,9 @@ def test_response_is_charged_for_its_unsent_part(port):
     call = port.start(port.connect(is_reading=False), "Txn", success=[{"request_range": ALL_KEYS}] * 4)
     call.connection.h2.increment_flow_control_window(7 * LIST_BYTES // 2, call.stream_id)
     port.settle()
-    assert LIST_BYTES // 2 < port.buffers.large_bytes < 5 * LIST_BYTES // 2, "the charge lags by at most one chunk"
+    assert LIST_BYTES // 2 < port.link.large_reads.total_bytes < 5 * LIST_BYTES // 2, (
+        "the charge lags by at most one chunk"
+    )
 
 
 def test_only_a_call_that_is_not_read_times_out(port, monkeypatch):
@@ -357,6 +362,36 @@ def test_connection_that_does_not_read_delays_only_itself(port):
     assert {len(call.response.kvs) for call in unread_calls} == {KEY_COUNT}
 
 
+@pytest.mark.parametrize("method", ["Range", "Put"])
+async def test_connection_starts_no_more_calls_than_it_reads(port, method):
+    fields = {"key": b"k00"} | ({"value": bytes(VALUE_BYTES), "prev_kv": True} if method == "Put" else {})
+    connection, calls = port.connect(is_reading=False), []
+    for _ in range(60):
+        calls.append(port.start(connection, method, **fields))
+        port.settle()
+    assert 0 < connection.server.unsent_bytes < 20 * VALUE_BYTES
+    assert port.call(method, **fields).is_done
+
+    set_reading(connection, True)
+    for _ in range(len(calls)):
+        await next_iteration()
+        port.settle()
+    assert {call.status for call in calls} == {(0, "")}
+
+
+def test_small_reads_in_flight_return_no_more_than_is_set_aside(port, monkeypatch):
+    monkeypatch.setattr(send_buffers, "MIN_RESERVATION_BYTES", 1)
+    monkeypatch.setattr(send_buffers, "RESERVATION_DIVISOR", 4)
+    port.memory.response_bytes = 20 * VALUE_BYTES
+    connection = port.connect(is_reading=False)
+    calls = [port.start(connection, key=b"k00") for _ in range(30)]
+    port.settle()
+    assert 0 < port.buffers.total_bytes <= port.memory.response_bytes // 2
+    set_reading(connection, True)
+    port.settle()
+    assert {len(call.response.kvs[0].value) for call in calls} == {VALUE_BYTES}
+
+
 def test_cancellation_frees_reads_in_every_state(port):
     calls = [*port.fill_memory(), port.start(), port.start()]
     port.settle()
@@ -369,33 +404,35 @@ def test_cancellation_frees_reads_in_every_state(port):
     assert port.long_reads._readers
     reading.connection.h2.reset_stream(reading.stream_id)
     port.settle()
-    assert not port.buffers.total_bytes
+    assert not port.link.large_reads.total_bytes
     assert not any(connection.server.cancelled_but_running_count for connection in port.connections)
 
 
 def test_waiting_reads_are_limited(port):
     port.fill_memory()
-    port.memory.request_bytes = large_read_queue.WAITING_OVERHEAD_BYTES
-    assert not (port.call("Range", **ALL_KEYS)).is_done
-    assert (port.call("Range", **ALL_KEYS)).status == (Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
+    port.memory.request_bytes = 30 * large_read_queue.WAITING_OVERHEAD_BYTES
+    calls = [port.start(port.connect(user=b"heavy")) for _ in range(31)]
+    port.settle()
+    assert not calls[0].is_done
+    assert calls[-1].status == (Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
     light_call = port.start()
     port.settle()
     assert not light_call.is_done
 
 
 @pytest.mark.parametrize("method", ["Range", "Txn"])
-def test_waiting_and_paused_reads_survive_a_compaction(port, method):
-    unread_calls = [port.start(port.connect(is_reading=False), **ALL_KEYS, limit=15) for _ in range(4)]
-    port.settle()
+def test_waiting_and_paused_reads_survive_a_compaction(port, method, monkeypatch):
     fields = ALL_KEYS if method == "Range" else {"success": [{"request_range": ALL_KEYS}] * 2}
     calls = [port.start(None, method, **fields) for _ in range(3)]
-    port.settle()
-    assert port.is_reading_pages(), "a read is paused between pages"
-    for key in (b"k00", b"k19", b"k01"):
-        revision = (port.call("Put", key=key, value=b"new")).response.header.revision
-    assert (port.call("Compact", revision=revision)).response
-    for call in unread_calls:
-        set_reading(call.connection, True)
+    while not port.is_reading_pages():
+        port.step()
+    with monkeypatch.context() as patch:
+        patch.setattr(port.long_reads, "advance", lambda: None)
+        port.settle()
+        for key in (b"k00", b"k19", b"k01"):
+            revision = (port.call("Put", key=key, value=b"new")).response.header.revision
+        assert (port.call("Compact", revision=revision)).response
+    port.long_reads.advance()
     port.settle()
     expected = (port.call(method, **fields)).response
     assert [call.response for call in calls] == [expected] * 3

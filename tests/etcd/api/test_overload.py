@@ -116,7 +116,7 @@ class Port:
 
     def __init__(self, monkeypatch, capacity_per_s=CAPACITY_PER_S):
         self.loop, self.cpu_s = VirtualLoop(Schedule()), 0.0
-        for module in (batcher, call_queue, node_link, execution):
+        for module in (batcher, call_queue, node_link, execution, unary):
             monkeypatch.setattr(module, "monotonic", self.loop.time)
         monkeypatch.setattr(cpu_queue, "thread_time", lambda: self.cpu_s)
         monkeypatch.setattr(call_queue, "cpu_times", lambda: (int(self.cpu_s * 1e9), int(self.node.busy_s * 1e9)))
@@ -130,7 +130,7 @@ class Port:
 
     def _open_link(self):
         self.link = node_link.NodeLink(Config(etcd_batch_max_ms=0), "", None)
-        for queue in self.link.call_queues.values():
+        for queue in (self.link.uploads, *self.link.call_queues.values()):
             queue.find_user = lambda connection, _: connection.user or connection.id
 
     def run_until(self, time_s):
@@ -145,7 +145,9 @@ class Port:
     def assert_is_empty(self):
         link = self.link
         assert (link._pending_requests, link.memory._request_bytes_by_user) == ({}, {})
-        for queue in link.call_queues.values():
+        assert not link.uploads._credit.total_bytes
+        assert not link.large_reads.buffers.reserved_bytes
+        for queue in (link.uploads, *link.call_queues.values()):
             assert (queue.lines, queue.window.used, queue._load_by_user) == ({}, 0, {})
 
 
@@ -172,7 +174,8 @@ class Call:
             is_finished=False,
             on_close=ignore,
             withhold_credit=ignore,
-            grant_credit=lambda: port.loop.call_soon(lambda: self.outcome or self.on_message(steps)),
+            set_partial_bytes=ignore,
+            grant_credit=lambda _: port.loop.call_soon(lambda: self.outcome or self.on_message(steps)),
         )
         queue_kind = WRITE if PUT in steps else READ
         client = Client(port.link, b"user", holder=connection.user)
@@ -192,10 +195,16 @@ class Call:
                 self._port.loop.pause_for(SECOND // CAPACITY_PER_S)
         return SimpleNamespace(SerializeToString=bytes, ByteSize=int)
 
+    def finish_with_parts(self, message, on_progress):
+        release = self.exchange.on_close
+        self.finish()
+        release()
+
     def finish(self, message=None, status=None, text="ok"):
         assert self.outcome is None
         self.ended_at = self._port.loop.time()
         self.outcome = text if self.ended_at + NETWORK_DELAY_S < self._deadline else "late"
+        self.exchange.on_close = ignore
         self.on_finish()
 
 
@@ -454,10 +463,31 @@ def test_long_messages_wait_at_their_client(port):
     port.assert_is_empty()
 
 
+@pytest.mark.parametrize("user", [b"", b"fleet"])
+def test_uploads_of_many_connections_stay_within_their_memory(port, user):
+    port.link.memory.request_bytes = 40 << 20
+    calls = [Call(port, [PUT], 30, connection=Connection(user), message_bytes=1 << 20) for _ in range(200)]
+    for step in range(1, 100):
+        port.run_until(step / 5)
+        assert port.link.uploads._credit.total_bytes <= 11 << 20
+    assert set(count_outcomes(calls)) == {"ok"}
+
+
+def test_overload_of_long_messages_keeps_rate_of_successes(port):
+    port.link.memory.request_bytes = 8 << 20
+    create_call = partial(Call, port, [PUT], 3, connection=Connection(), message_bytes=10_000)
+    calls = port.offer(random.Random(1), 5, 0.01, 20, create_call)
+    port.run_until(25)
+    assert sum(call.outcome == "ok" and 10 < call.ended_at < 20 for call in calls) >= 0.8 * 10 * CAPACITY_PER_S
+    port.assert_is_empty()
+
+
 @pytest.mark.parametrize("other_user", [b"frozen", b"other"])
-def test_client_that_stops_sending_its_long_messages_blocks_nobody(port, other_user):
-    connection = Connection(b"frozen")
-    for _ in range(100):
+@pytest.mark.parametrize("connection_count", [1, 100])
+def test_clients_that_stop_sending_their_long_messages_block_no_other(port, other_user, connection_count):
+    port.link.memory.request_bytes = 100 << 20
+    connections = [Connection(b"frozen") for _ in range(connection_count)]
+    for connection in connections * (100 // connection_count):
         Call(port, [PUT], 20, connection=connection, message_bytes=1 << 20).exchange.grant_credit = ignore
     create_call = partial(Call, port, [PUT], 2, connection=Connection(other_user))
     calls = [create_call(0.5 + number, message_bytes=size) for number, size in enumerate([0, 1 << 20] * 5)]

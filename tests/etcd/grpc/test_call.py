@@ -8,7 +8,12 @@ import pytest
 from danube_raft.etcd.grpc.call import GrpcCall, Status
 from danube_raft.etcd.grpc.exchange import OUTPUT_BUDGET_S
 from danube_raft.etcd.grpc.frames import FrameType, pack_frame
-from danube_raft.etcd.grpc.limits import MAX_FRAME_BYTES, MAX_MESSAGE_BYTES, MESSAGE_START_BYTES
+from danube_raft.etcd.grpc.limits import (
+    MAX_MESSAGE_BYTES,
+    MAX_WAITING_LONG_MESSAGES,
+    MESSAGE_START_BYTES,
+    OPEN_WINDOW_BYTES,
+)
 from tests.etcd.api.event_loop import next_iteration
 from tests.support.etcd.http2_client import REQUEST, Client
 
@@ -100,21 +105,31 @@ def open_long_message(size_bytes):
         exchange.on_long_message = lambda size: (sizes.append(size), exchange.withhold_credit())
 
     client = Client(serve)
-    start = (b"\0" + size_bytes.to_bytes(4, "big")).ljust(MESSAGE_START_BYTES, b"\0")
+    start = (b"\0" + size_bytes.to_bytes(4, "big")).ljust(OPEN_WINDOW_BYTES, b"\0")
     return client, client.request(start, end=False), sizes
 
 
 def test_rest_of_a_long_message_waits_for_credit():
-    client, stream_id, sizes = open_long_message(20_000)
-    assert (sizes, client.h2.local_flow_control_window(stream_id)) == ([20_000], 0)
+    client, stream_id, sizes = open_long_message(80_000)
+    assert (sizes, client.h2.local_flow_control_window(stream_id)) == ([80_000], 0)
     client.exchanges[0].grant_credit()
     client.step()
-    client.h2.send_data(stream_id, bytes(20_005 - MESSAGE_START_BYTES), end_stream=True)
+    client.h2.send_data(stream_id, bytes(80_005 - OPEN_WINDOW_BYTES), end_stream=True)
     client.step()
-    assert client.response(stream_id)[1][5:] == b"20000"
+    assert client.response(stream_id)[1][5:] == b"80000"
 
 
 def test_client_that_sends_without_credit_is_reset():
     client, stream_id, _ = open_long_message(1 << 20)
-    client.server.receive(pack_frame(FrameType.DATA, 0, stream_id, bytes(MAX_FRAME_BYTES)) * 4)
-    assert (client.exchanges[0].is_closed, client.server.partial_message_bytes) == (True, 0)
+    client.server.receive(pack_frame(FrameType.DATA, 0, stream_id, bytes(1)))
+    assert (client.exchanges[0].is_closed, client.server.buffers.memory._held_request_bytes) == (True, 0)
+
+
+def test_initial_window_is_small_only_while_many_long_messages_wait():
+    client, windows = Client(), []
+    for change in (MAX_WAITING_LONG_MESSAGES, 1, -2, 1 - MAX_WAITING_LONG_MESSAGES):
+        client.server.count_long_messages(change)
+        client.step()
+        windows.append(client.h2.remote_settings.initial_window_size)
+    assert windows == [OPEN_WINDOW_BYTES, MESSAGE_START_BYTES, MESSAGE_START_BYTES, OPEN_WINDOW_BYTES]
+    assert client.server._control_frame_count == 1, "only the client's own settings count against its limit"

@@ -21,6 +21,7 @@ from danube_raft.etcd.grpc.frames import (
     pack_frame,
 )
 from danube_raft.etcd.grpc.http2 import Http2
+from danube_raft.flow.credit import Credit
 from danube_raft.flow.memory import MemoryAccount
 from tests.support.suite.line_counter import count_executed_lines
 from tests.support.suite.seeds import series
@@ -133,7 +134,7 @@ def test_held_requests_equal_those_that_were_not_held(seed):
         server.start(rng.choice((0, 0, 0, 2)))
     server.start()
     assert server.describe_complete_requests() == reference.describe_complete_requests()
-    assert server.http2._bytes_since_window_update == reference.http2._bytes_since_window_update
+    assert server.http2.receive_window == reference.http2.receive_window
     assert server.http2.window == reference.http2.window
     assert server.has_held_calls == (seed % 10 != 9)
 
@@ -197,7 +198,7 @@ def test_exception_in_a_handler_leaves_no_stream_of_its_connection_open():
         if stream.stream_id == 3:
             raise RuntimeError("a bug")
 
-    queue = CallQueue(MemoryAccount(), Rejections(), 1 << 20)
+    queue = CallQueue(MemoryAccount(), Rejections(), Credit(lambda: 0, 1), 1 << 20)
     http2 = Http2(bytearray().extend, serve, queue_by_path=dict.fromkeys(HELD_PATHS, queue))
     http2.receive(PREFACE + sender.call())
     with pytest.raises(RuntimeError):

@@ -89,4 +89,4 @@ def test_long_request_stream_never_exhausts_its_window():
     for _ in range(2 * limits.RECEIVE_WINDOW_BYTES // len(chunk)):
         client.h2.send_data(stream_id, chunk)
         client.step()
-        assert client.h2.local_flow_control_window(stream_id) >= limits.RECEIVE_WINDOW_BYTES // 2
+        assert client.h2.local_flow_control_window(stream_id) >= limits.MIN_CONNECTION_WINDOW_BYTES

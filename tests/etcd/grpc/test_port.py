@@ -82,8 +82,8 @@ async def check_limits(port, count):
 async def test_largest_stalled_connections_are_closed_while_the_share_is_full(share_mib, closed_count):
     async with port_with_unread_responses([0, 1 << 20, 2 << 20, 3 << 20, 4 << 20]) as (port, exchanges):
         port.buffers.memory.response_bytes = share_mib << 20
-        await check_limits(port, 1)
-        assert not any(each.is_finished for each in exchanges), "a peak closes nothing"
+        await check_limits(port, port_module.STOPPED_READER_CHECKS - 1)
+        assert not any(each.is_finished for each in exchanges), "a pause closes nothing"
         await check_limits(port, 2)
         assert [each.is_finished for each in exchanges] == [False] * (5 - closed_count) + [True] * closed_count
     await next_iteration()
@@ -96,10 +96,29 @@ async def test_stalled_large_responses_are_closed_only_if_another_read_waits(is_
         port.buffers.memory.response_bytes = 10 << 20
         for exchange, size_mib in zip(exchanges, (0, 1, 4), strict=True):
             exchange.held_bytes = size_mib << 20
-        port.buffers.large_bytes = 5 << 20
-        port.buffers.read_wait_checks = 0 if is_read_waiting else None
-        await check_limits(port, 2)
+        port.buffers.is_large_read_waiting = lambda: is_read_waiting
+        await check_limits(port, port_module.STOPPED_READER_CHECKS + 1)
         assert [each.is_finished for each in exchanges] == [False, False, is_read_waiting]
+
+
+@pytest.mark.parametrize("is_reading", [False, True])
+async def test_connection_that_reads_at_all_is_not_closed(is_reading):
+    read_frame = pack_frame(FrameType.WINDOW_UPDATE, 0, 0, bytes((0, 0, 0, 1)))
+    read_frame += pack_frame(FrameType.WINDOW_UPDATE, 0, 1, bytes((0, 0, 0, 1)))
+    async with port_with_unread_responses([4 << 20]) as (port, (exchange,)):
+        port.buffers.memory.response_bytes = 1 << 20
+        (connection,) = port.connections
+        for _ in range(2 * port_module.STOPPED_READER_CHECKS):
+            connection.data_received(read_frame if is_reading else pack_frame(FrameType.PING, 0, 0, bytes(8)))
+            await check_limits(port, 1)
+        assert exchange.is_finished != is_reading
+
+
+async def test_results_that_one_connection_has_not_read_do_not_fill_the_share():
+    async with port_with_unread_responses([0]) as (port, (exchange,)):
+        port.buffers.memory.update(512 << 20, 220 << 20)
+        exchange.write(bytes(2 * port.buffers.memory.response_bytes))
+        assert not port.buffers.is_full
 
 
 async def test_only_a_port_with_traffic_reports_it():

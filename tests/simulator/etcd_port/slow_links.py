@@ -226,3 +226,24 @@ def run_get_burst(seed):
         check_gets_served(verdict, gets, size_bytes)
         check_memory(verdict, run)
     return verdict
+
+
+def run_put_burst_beside_lists(seed):
+    """Slow lists hold all the memory that they get, and then a burst of large puts fills the history."""
+    with _start_run(seed, MEMORY_LIMIT_BYTES) as run:
+        _fill_store(run, b"/list/", 100 * KB, run.rng.randint(14 * MB, 20 * MB))
+        listers = run.connect(run.rng.randint(10, 14), link=draw_link(run.rng, mbit_per_s=(1, 2), delay_ms=(1, 50)))
+        writers = run.connect(run.rng.choice((8, 50)))
+        put_count = run.rng.randint(4_000, 6_000)
+        verdict = Verdict(f"{len(listers)} lists, {put_count} puts, {len(writers)} connections")
+
+        for number, connection in enumerate(listers):
+            # Identical lists would share their memory.
+            run.get(connection, b"/list/", LONG_TIMEOUT_MS, range_end=b"/list0%d" % number)
+        run.run_for(5 * SECOND)
+        puts = [run.put(run.rng.choice(writers), 64 * KIB, LONG_TIMEOUT_MS, b"/key") for _ in range(put_count)]
+        run.wait_for(lambda: all(put.status is not None for put in puts))
+        check_all_served(verdict, puts)
+        check_still_open(verdict, listers)
+        check_memory(verdict, run)
+    return verdict

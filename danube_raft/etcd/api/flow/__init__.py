@@ -2,6 +2,7 @@
 
 A call passes the call queue, its window, a batcher and the socket. A large reply then passes the CPU queue.
 
+    upload_queue.py                   long messages wait at their clients for memory
     call_queue.py, rejections.py      calls wait for room in the window; counts those that it rejects
     cpu_queue.py                      large transactions and large replies wait for CPU time
     node_link.py                      the requests to the kv-server, and their replies

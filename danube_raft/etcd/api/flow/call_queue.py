@@ -1,11 +1,11 @@
-"""The unary calls that wait for credit: for room in the window of the calls that the node is serving.
+"""The unary calls that wait for room in the window of the calls that the node is serving.
 
-A waiting call is not parsed (`grpc/held_requests.py`), or has sent only the start of a long message. Waiting and
-rejecting thus cost a small part of serving, so the port keeps reading its sockets in an overload, and the renewals
-behind the excess calls arrive in time. Reads and writes have a queue each, because they have different bottlenecks.
+A short call waits unparsed (`grpc/held_requests.py`). Waiting and rejecting thus cost a small part of serving, so the
+port keeps reading its sockets in an overload, and the renewals behind the excess calls arrive in time. Reads and writes
+have a queue each, because they have different bottlenecks.
 
 Invariants:
-- The calls of a connection get their turns in order, but a short message can overtake a long one that is arriving.
+- The calls of a connection get their turns in order. A connection that has used up its credit gets no turn.
 - A rejected call has had no effect, because it has never started.
 - A call is rejected only if it is *late*, or if the account has no memory for it. It is late when less time is left
   than the calls in flight take.
@@ -13,7 +13,6 @@ Invariants:
   In a lasting overload, every call would otherwise be served at the last moment.
 - A user with less than an equal share of the window may always start a call, so the load can reach twice the limit.
   The calls in flight may be slow.
-- The *upload* of a long message loses its room if its client falls silent while others wait.
 """
 
 from __future__ import annotations
@@ -30,6 +29,7 @@ from danube_raft.etcd.grpc.call import TOO_MANY_REQUESTS, Status, encode_error
 from danube_raft.etcd.grpc.exchange import Connection
 from danube_raft.etcd.grpc.headers import Headers
 from danube_raft.etcd.grpc.held_requests import HeldRequest, HoldingConnection
+from danube_raft.flow.credit import Credit
 from danube_raft.flow.memory import MemoryAccount
 from danube_raft.flow.queue import FairQueue
 from danube_raft.flow.ticket import REQUEST_OVERHEAD_BYTES, Ticket
@@ -64,7 +64,7 @@ _REJECTION_BLOCK: Final = encode_error(Status.RESOURCE_EXHAUSTED, TOO_MANY_REQUE
 
 
 class OpenCall(NamedTuple):
-    """A waiting call that has a handler already, as every call of the JSON gateway and every long message does."""
+    """A waiting call that has a handler already, as every call of the JSON gateway and every long one does."""
 
     start: Callable[[], None]
     reject: Callable[[], None]
@@ -75,6 +75,8 @@ class OpenCall(NamedTuple):
     arrived_at: float
     message_bytes: int
     """The memory that it holds."""
+    size_bytes: int
+    """What it takes of the window."""
 
 
 WaitingCall: TypeAlias = HeldRequest | OpenCall
@@ -88,12 +90,16 @@ class _Line(OrderedDict[int, WaitingCall]):
     late_timeout_ms = 0
     """The timeout of the last call that was late. Calls with a far longer one may still wait."""
     short_waits_until = 0.0
+    is_paused = False
+    """Whether it has left the order of the turns for lack of credit."""
 
 
 class CallQueue:
     """The waiting and the started calls of one kind. `max_bytes` is what the kv-server has room for."""
 
-    def __init__(self, memory: MemoryAccount, rejections: Rejections, max_bytes: int) -> None:
+    def __init__(
+        self, memory: MemoryAccount, rejections: Rejections, credit: Credit[Connection], max_bytes: int
+    ) -> None:
         self.window = Window(INITIAL_WINDOW_BYTES, MIN_WINDOW_BYTES, max_bytes)
         self.lines: OrderedDict[Connection, _Line] = OrderedDict()
         """No line is empty."""
@@ -101,10 +107,11 @@ class CallQueue:
         self.can_node_serve: Callable[[], bool] = lambda: True
         self._memory = memory
         self._rejections = rejections
+        self._credit = credit
+        credit.on_release.append(self._resume)
         self._order: FairQueue[_Line] = FairQueue()
-        """Each line once. One that has become empty stays until its turn."""
+        """Each line once, unless it is paused. One that has become empty stays until its turn."""
         self._load_by_user: dict[Hashable, int] = {}
-        self._uploads: dict[object, tuple[Ticket, Connection]] = {}
         self._is_starting = False
         """Whether a call is leaving the queue, so that it must not wait again."""
 
@@ -124,6 +131,8 @@ class CallQueue:
         if self._is_starting:
             return False
         if connection.is_behind or connection in self.lines:
+            return True
+        if self._credit.total_bytes and not self._credit.has_room(connection):
             return True
         if not self.lines and self.window.used < self.window.limit:
             return False
@@ -211,6 +220,13 @@ class CallQueue:
             if self._order.items_by_user:
                 self._schedule()
 
+    def _resume(self, connection: Connection) -> None:
+        line = self.lines.get(connection)
+        if line is not None and line.is_paused and self._credit.has_room(connection):
+            line.is_paused = False
+            self._order.push(line.user, connection.id, line)
+            self._schedule()
+
     def _take_turn(self, line: _Line, now: float, max_calls: int) -> None:
         window = self.window
         used_before = window.used
@@ -219,11 +235,14 @@ class CallQueue:
             # All lines together get one window, so that none waits for its next turn much longer than a call takes.
             ends_at_bytes = min(window.limit, used_before + window.limit / (len(self.lines) or 1))
             for call in list(islice(line.values(), max_calls)):
+                if self._credit.total_bytes and not self._credit.has_room(line.connection):
+                    line.is_paused = True
+                    break
                 self._start(line, call)
                 if window.used >= ends_at_bytes:
                     break
         finally:
-            if line:
+            if line and not line.is_paused:
                 self._order.push(line.user, line.connection.id, line)
             self._order.charge(max(window.used - used_before, REQUEST_OVERHEAD_BYTES))
 
@@ -240,28 +259,28 @@ class CallQueue:
 
     def _start_within_share(self, line: _Line, now: float) -> None:
         self._reject_late_calls(line, now)
-        if line and self._is_within_share(line.user, (call := next(iter(line.values()))).message_bytes):
-            self._start(line, call)
+        if line and self._credit.has_room(line.connection):
+            call = next(iter(line.values()))
+            if self._is_within_share(line.user, call.size_bytes if isinstance(call, OpenCall) else call.message_bytes):
+                self._start(line, call)
 
     def _sweep(self) -> None:
         """Look after the lines while no call completes, and so none has a turn."""
         self._sweep_timer = None
         now = monotonic()
-        self._sample_cpu(now)
-        if self._has_spare_cpu or not self.can_node_serve():
-            self.window.adapt(self.window.used, TARGET_LATENCY_S / 2, TARGET_LATENCY_S)
-
-        if self._order.items_by_user:
+        self._review_window(now)
+        if self.lines:
             self._schedule()
         for line in list(islice(self.lines.values(), MAX_LINES_PER_SWEEP)):
             self.lines.move_to_end(line.connection)
             self._start_within_share(line, now)
+            # Its credit also grows when other connections return memory.
+            self._resume(line.connection)
 
-        silent_since = now - SWEEP_INTERVAL_S
-        kept_bytes = self.window.used - MIN_WINDOW_BYTES
-        for call, (_, connection) in list(self._uploads.items()):
-            if connection.received_at < silent_since and self.window.used > kept_bytes:
-                self.leave_upload(call)
+    def _review_window(self, now: float) -> None:
+        self._sample_cpu(now)
+        if self._has_spare_cpu or not self.can_node_serve():
+            self.window.adapt(self.window.used, TARGET_LATENCY_S / 2, TARGET_LATENCY_S)
 
     def _reject_late_calls(self, line: _Line, now: float) -> None:
         """Reject the oldest calls of a line, up to the first that may still wait."""
@@ -321,25 +340,6 @@ class CallQueue:
                 self._adapt(monotonic())
         if self.lines and self._advance_handle is None:
             self._schedule()
-
-    def enter_upload(self, call: object, ticket: Ticket, connection: Connection) -> None:
-        """Reserve room for a call whose client may now send its message. One of the next two methods must follow."""
-        self._uploads[call] = ticket, connection
-        self.enter(ticket)
-
-    def finish_upload(self, call: object, ticket: Ticket) -> None:
-        """Like `enter`, for a call whose message is complete. It keeps the room that it has, and its timing."""
-        if call in self._uploads and self._uploads[call][0] is ticket:
-            del self._uploads[call]
-        else:
-            self.leave_upload(call)
-            self.enter(ticket)
-
-    def leave_upload(self, call: object) -> None:
-        """Free the room of an upload, unless a sweep has done so."""
-        if call in self._uploads:
-            ticket, _ = self._uploads.pop(call)
-            self.leave(ticket, has_completed=False)
 
     def _adapt(self, now: float) -> None:
         self._latency_s = max(now - self._timed_since, MIN_MARGIN_S)

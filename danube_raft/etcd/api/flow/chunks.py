@@ -104,8 +104,8 @@ class ChunkedMessage:
         return self._taken_bytes + self._current_item.freed_bytes
 
     def take_parts(self) -> Iterator[bytes]:
-        """Yield the serialized message. This consumes the items."""
-        yield self.summary.SerializeToString()
+        """Yield the serialized message. This consumes it."""
+        yield self._take_summary()
         for item in self.take_items():
             if isinstance(item, bytes):
                 yield item
@@ -113,6 +113,12 @@ class ChunkedMessage:
                 yield self._tag(item)
                 yield from item.take_parts()
 
+    def _take_summary(self) -> bytes:
+        """The summary may be a large value, which a slow client would otherwise hold twice."""
+        data: bytes = self.summary.SerializeToString()
+        self.summary = type(self.summary)()
+        return data
+
     def SerializeToString(self) -> bytes:  # noqa: N802 -- the name that protobuf messages use
-        """The serialized message. This consumes the items."""
+        """The serialized message. This consumes it."""
         return b"".join(self.take_parts())

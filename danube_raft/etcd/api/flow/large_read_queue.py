@@ -1,19 +1,22 @@
-"""Large reads wait here until the port has memory for their responses (`grpc/send_buffers.py`).
+"""Large reads wait here until the port has memory for their responses.
 
-A read is large if its result exceeds `SMALL_READ_BYTES`. Reads of one page have a queue of their own, so that a burst
-of lists does not delay the get of a large value. In each queue:
+A read is large if its result exceeds what was set aside for it (`grpc/send_buffers.py`). Reads of one page have their
+own queue and memory, so that lists do not delay the get of a large value, however slowly they are read. In each queue:
 
 - `MAX_READERS` read at a time, in the order of a `FairQueue`. A waiting read holds no records, and has no revision yet.
-- A page is read only while there is room. A response is charged until it has been sent.
-- A connection whose unsent responses exceed its part is passed over, so that it delays only its own reads.
-- One response is charged at most `MAX_CHARGE_FRACTION`. So the readers cannot deadlock, and one slow client blocks
-  no other. Only the oldest reader grows beyond that. Beyond the share, it needs memory that is measured to be free.
+- A read starts only while there is room, and holds its memory until it has been sent.
+- A connection that has used up its credit is passed over, so that it delays only its own reads.
+- Only the oldest reader grows beyond `HUGE_READ_FRACTION`. Beyond the share, it needs memory that is measured free.
+
+A connection's *backlog* is its reads that wait here, and its small responses that wait for the client. It is the credit
+of the call queues, so a connection starts no more calls than it reads.
 """
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Callable, Hashable
+from functools import partial
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from danube_raft.config import MIB
@@ -21,10 +24,12 @@ from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.flow.shared_lists import ListShare, SharedLists
 from danube_raft.etcd.api.records import EtcdError, server_error
 from danube_raft.etcd.grpc.call import Rpc, Status
-from danube_raft.etcd.grpc.exchange import Exchange
+from danube_raft.etcd.grpc.exchange import Connection, Exchange, ignore
 from danube_raft.etcd.grpc.send_buffers import SendBuffers
+from danube_raft.flow.credit import Credit
 from danube_raft.flow.memory import MemoryAccount
 from danube_raft.flow.queue import FairQueue
+from danube_raft.flow.ticket import REQUEST_OVERHEAD_BYTES
 
 ReadKind: TypeAlias = Literal["short", "long"]
 SHORT_READ: Final = "short"
@@ -40,11 +45,16 @@ MAX_READERS = 2
 """With two, the kv-server reads one page while this process encodes another. More would only delay small requests."""
 REUSE_WEIGHT: Final = 1 / 16
 """A connection's only reader counts this much against `MAX_READERS` if it reuses the response of an identical list."""
-MAX_CHARGE_FRACTION: Final = 1 / 8
-CONNECTION_FRACTION = 1 / 16
-"""Fractions of the responses' share. The responses that are kept for identical lists count as one connection."""
-WAITING_FRACTION: Final = 1 / 4
-"""Of the requests' share. Beyond it, only a user who has no read in the queue may add one."""
+MIN_CONNECTIONS: Final = 4
+"""A queue has room for the responses of this many connections, so that one huge response blocks no other client."""
+CONNECTION_FRACTION: Final = 1 / 8
+"""Of the free memory of a queue."""
+QUEUE_FRACTION: Final = 1 / 2
+"""This and the next three are fractions of the responses' share. More would take the memory of a burst of writes."""
+HUGE_READ_FRACTION: Final = 1 / 8
+SHARED_LISTS_FRACTION: Final = 1 / 16
+BACKLOG_FRACTION: Final = 1 / 4
+MIN_BACKLOG_BYTES: Final = 32 << 10
 WAITING_OVERHEAD_BYTES: Final = 4_096
 
 
@@ -74,8 +84,7 @@ class LargeRead:
         self.share = share
         self.waiting_bytes = exchange.message_bytes + WAITING_OVERHEAD_BYTES
         self.held_bytes = 0
-        self.charged_bytes = 0
-        self.is_sending = False
+        self.is_in_backlog = False
         self.is_released = False
         self.resume: Callable[[EtcdError | None], None] | None = None
         """Continues the procedure. It is set while the read waits to start, or to read its next page."""
@@ -90,67 +99,73 @@ class LargeReadQueue:
 
     def __init__(self, owner: LargeReads) -> None:
         self._owner = owner
-        self._buffers = owner.buffers
-        self._memory = owner.buffers.memory
-        self._shared_lists = SharedLists(lambda: CONNECTION_FRACTION * self._memory.response_bytes)
+        self._memory = memory = owner.buffers.memory
+        self.responses: Credit[Connection] = Credit(lambda: QUEUE_FRACTION * memory.response_bytes, CONNECTION_FRACTION)
+        """Those that are being read or sent."""
+        self._shared_lists = SharedLists(lambda: SHARED_LISTS_FRACTION * memory.response_bytes)
         self._waiting: FairQueue[LargeRead] = FairQueue()
-        self._waiting_bytes = 0
-        self._passed_over: dict[object, OrderedDict[LargeRead, None]] = {}
-        """By connection. Whenever one of its reads ends, the next returns to `_waiting`."""
+        self._passed_over: dict[Connection, OrderedDict[LargeRead, None]] = {}
+        """Whenever a read of a connection ends, its next returns to `_waiting`."""
         self._readers: dict[LargeRead, float] = {}
         """Oldest first, each with its weight."""
-        self._unsent_bytes: Counter[object] = Counter()
-        """By connection: the full size of the responses that are being sent."""
         self._is_advancing = False
+
+    @property
+    def has_room(self) -> bool:
+        """Whether another response may start."""
+        responses = self.responses
+        return len(responses.bytes_by_connection) < MIN_CONNECTIONS or (
+            responses.total_bytes < responses.get_limit_bytes()
+        )
+
+    @property
+    def is_waiting_for_memory(self) -> bool:
+        """Whether a read waits for the clients of other reads."""
+        return bool(self._waiting.items_by_user) and not self.has_room
 
     def wait(self, read: LargeRead, held_bytes: int, resume: Callable[[EtcdError | None], None]) -> None:
         """Call `resume` when `read` may read a page, or with the reason why it may not."""
         if read.share is not None:
             self._shared_lists.add(read.share)
-        if reason := self._find_rejection(read, held_bytes):
+        if reason := self._grow(read, held_bytes) if read in self._readers else self._add(read):
             resume(server_error(Status.RESOURCE_EXHAUSTED, reason))
             return
-
-        if read in self._readers:
-            self._hold(read, held_bytes)
-        else:
-            self._waiting_bytes += read.waiting_bytes
-            # Without authentication, every connection is a new user, and only the request hints at its cost.
-            has_limit = read.share is not None and read.share.operation.limit is not None
-            self._waiting.push(read.user, read.exchange.connection, read, first_cost=0 if has_limit else 1)
         read.resume = resume
         self.advance()
 
-    def _find_rejection(self, read: LargeRead, held_bytes: int) -> str:
-        if read not in self._readers:
-            is_full = self._waiting_bytes >= WAITING_FRACTION * self._memory.request_bytes
-            is_waiting = read.user in self._waiting.items_by_user or read.exchange.connection in self._passed_over
-            return "too many requests" if is_full and is_waiting else ""
+    def _add(self, read: LargeRead) -> str:
+        """Returns why the read cannot wait, or an empty string."""
+        if not self._memory.try_hold(read.user, read.waiting_bytes):
+            return "too many requests"
+        read.is_in_backlog = True
+        self._owner.backlogs.add(read.exchange.connection, read.waiting_bytes)
+        # Without authentication, every connection is a new user, and only the request hints at its cost.
+        has_limit = read.share is not None and read.share.operation.limit is not None
+        self._waiting.push(read.user, read.exchange.connection, read, first_cost=0 if has_limit else 1)
+        return ""
 
-        total_bytes = self._buffers.total_bytes + self._owner.uncharged_bytes + held_bytes - read.held_bytes
-        is_beyond_share = total_bytes > self._memory.response_bytes and held_bytes > self._max_charge_bytes
+    def _leave_backlog(self, read: LargeRead) -> None:
+        if read.is_in_backlog:
+            read.is_in_backlog = False
+            self._owner.backlogs.add(read.exchange.connection, -read.waiting_bytes)
+
+    def _grow(self, read: LargeRead, held_bytes: int) -> str:
+        """Returns why the read cannot continue, or an empty string."""
+        total_bytes = self._owner.total_bytes + held_bytes - read.held_bytes
+        share_bytes = self._memory.response_bytes
+        is_beyond_share = total_bytes > share_bytes and held_bytes > HUGE_READ_FRACTION * share_bytes
         if held_bytes > MAX_RESPONSE_BYTES:
             cause = "gRPC cannot carry a larger message"
         elif is_beyond_share and not self._owner.has_memory_for(total_bytes):
             cause = "this node does not have the memory for more"
         else:
+            self._hold(read, held_bytes)
             return ""
         return f"the response exceeds {held_bytes // MIB} MiB, and {cause}; use a limit, or RangeStream"
 
-    @property
-    def _max_charge_bytes(self) -> int:
-        return int(MAX_CHARGE_FRACTION * self._memory.response_bytes)
-
     def _hold(self, read: LargeRead, held_bytes: int) -> None:
-        change_bytes = min(held_bytes, self._max_charge_bytes) - read.charged_bytes
-        self._owner.uncharged_bytes += held_bytes - read.held_bytes - change_bytes
-        if read.is_sending:
-            self._unsent_bytes[read.exchange.connection] += held_bytes - read.held_bytes
-            read.exchange.held_bytes = held_bytes
+        self.responses.add(read.exchange.connection, held_bytes - read.held_bytes)
         read.held_bytes = held_bytes
-        read.charged_bytes += change_bytes
-        self._buffers.large_bytes += change_bytes
-        self._buffers.add(change_bytes)
 
     def advance(self) -> None:
         """Let reads continue or start, as far as there is room."""
@@ -159,9 +174,6 @@ class LargeReadQueue:
         self._is_advancing = True
         try:
             while (read := self._find_paused_reader()) is not None or self._can_start():
-                if not self._buffers.has_room_for_reads:
-                    self._buffers.read_wait_checks = self._buffers.read_wait_checks or 0
-                    return
                 read = read or self._start_next()
                 if read is not None and (resume := read.resume) is not None:
                     read.resume = None
@@ -170,25 +182,27 @@ class LargeReadQueue:
             self._is_advancing = False
 
     def _find_paused_reader(self) -> LargeRead | None:
+        max_bytes = HUGE_READ_FRACTION * self._memory.response_bytes
         for position, read in enumerate(self._readers):
-            if read.resume is not None and (not position or read.held_bytes <= self._max_charge_bytes):
+            if read.resume is not None and (not position or read.held_bytes <= max_bytes):
                 return read
         return None
 
     def _can_start(self) -> bool:
-        return bool(self._waiting.items_by_user) and sum(self._readers.values()) + 1 <= MAX_READERS
+        return bool(self._waiting.items_by_user) and sum(self._readers.values()) + 1 <= MAX_READERS and self.has_room
 
     def _start_next(self) -> LargeRead | None:
         """Take the next read, unless its client is gone or has much to read. If it is too late, it fails at once."""
         read = self._waiting.pop()
         connection = read.exchange.connection
-        has_room = self._unsent_bytes[connection] < CONNECTION_FRACTION * self._memory.response_bytes
-        self._waiting.charge(1 if has_room and not read.is_released else 0)
-        if not (has_room or read.is_released):
+        has_credit = self.responses.has_room(connection)
+        self._waiting.charge(1 if has_credit and not read.is_released else 0)
+        if not (has_credit or read.is_released):
             self._passed_over.setdefault(connection, OrderedDict())[read] = None
             return None
 
-        self._waiting_bytes -= read.waiting_bytes
+        self._memory.release(read.user, read.waiting_bytes)
+        self._leave_backlog(read)
         if read.is_released:
             return None
         outcome = None if read.share is None else read.share.find_outcome()
@@ -200,12 +214,17 @@ class LargeReadQueue:
 
     def send(self, read: LargeRead, call: Rpc, message: ChunkedMessage) -> None:
         """Pass a complete response to its connection one part at a time, and then release the read."""
+
+        def on_progress(_: int) -> None:
+            call.exchange.held_bytes = message.size_bytes - message.freed_bytes
+            self._hold(read, call.exchange.held_bytes)
+            self.advance()
+
         self._readers.pop(read, None)
-        read.is_sending = True
-        self._unsent_bytes[read.exchange.connection] += read.held_bytes
-        self._hold(read, message.size_bytes)
         call.exchange.on_close = read.release
-        call.finish_with_parts(message, lambda _: self._hold(read, message.size_bytes - message.freed_bytes))
+        call.exchange.held_bytes = message.size_bytes
+        self._hold(read, message.size_bytes)
+        call.finish_with_parts(message, on_progress)
         self.advance()
 
     def release(self, read: LargeRead) -> None:
@@ -218,10 +237,9 @@ class LargeReadQueue:
         if read.share is not None:
             self._shared_lists.remove(read.share)
         self._hold(read, 0)
+        self._leave_backlog(read)
 
         connection = read.exchange.connection
-        if not self._unsent_bytes[connection]:
-            del self._unsent_bytes[connection]
         if (passed_over := self._passed_over.get(connection)) is not None:
             next_read = read if read in passed_over else next(iter(passed_over))
             del passed_over[next_read]
@@ -232,37 +250,52 @@ class LargeReadQueue:
 
 
 class LargeReads:
-    """The queues of one port."""
+    """The queues of one port, and the way of every unary response to its connection."""
 
     def __init__(self, memory: MemoryAccount) -> None:
         self.buffers = SendBuffers(memory)
-        self.buffers.on_room = self._advance
-        self.uncharged_bytes = 0
-        """What responses hold beyond their charge."""
+        self.backlogs: Credit[Connection] = Credit(
+            lambda: BACKLOG_FRACTION * memory.response_bytes, fraction=1, min_bytes=MIN_BACKLOG_BYTES
+        )
         self.has_memory_for: Callable[..., bool] = lambda *_: True
         """See `ResponseMemory.has_memory_for`."""
         self.queues: dict[ReadKind, LargeReadQueue] = {
             SHORT_READ: LargeReadQueue(self),
             LONG_READ: LargeReadQueue(self),
         }
+        self.buffers.is_large_read_waiting = lambda: any(each.is_waiting_for_memory for each in self.queues.values())
 
-    def _advance(self) -> None:
-        for queue in self.queues.values():
-            queue.advance()
+    @property
+    def total_bytes(self) -> int:
+        """The memory of all responses and watch events."""
+        return self.buffers.total_bytes + sum([queue.responses.total_bytes for queue in self.queues.values()])
 
     def send(self, call: Rpc, result: Any) -> None:
         """Complete a call with the result of a procedure. A write's response may be large without having waited."""
         response, read = result if type(result) is LargeResult else (result, None)
         message = response if type(response) is ChunkedMessage else ChunkedMessage(response)
+        long_reads = self.queues[LONG_READ]
 
         if call.exchange.is_finished:
             call.finish()
-        elif message.size_bytes <= SMALL_READ_BYTES or (read is None and not self.buffers.has_room_for_reads):
-            call.finish(message.SerializeToString())
-        else:
-            read = read or LargeRead(self.queues[LONG_READ], None, call.exchange, None)
+            if read is not None:
+                read.release()
+        elif read is not None:
             read.queue.send(read, call, message)
-            return
+        elif (
+            message.size_bytes > SMALL_READ_BYTES
+            and long_reads.has_room
+            and long_reads.responses.has_room(call.exchange.connection)
+        ):
+            long_reads.send(LargeRead(long_reads, None, call.exchange, None), call, message)
+        else:
+            self.send_at_once(call, message.SerializeToString())
 
-        if read is not None:
-            read.release()
+    def send_at_once(self, call: Rpc, message: bytes) -> None:
+        """Complete a call with a whole response, which is part of its connection's backlog until it has been sent."""
+        call.finish(message)
+        exchange = call.exchange
+        if exchange.on_close is not ignore:
+            size_bytes = len(message) + REQUEST_OVERHEAD_BYTES
+            self.backlogs.add(exchange.connection, size_bytes)
+            exchange.on_close = partial(self.backlogs.add, exchange.connection, -size_bytes)

@@ -1,6 +1,6 @@
 """How a read of unknown size proceeds, so that only large reads wait (`large_read_queue.py`).
 
-    1. at once             the node returns a result of up to `SMALL_READ_BYTES`, or else an empty reply
+    1. at once             the node returns a result that fits the memory set aside for it, or else an empty reply
     2. as a `SHORT_READ`   the same, up to `SHORT_READ_BYTES` and one page
     3. as a `LONG_READ`    page by page, at the revision that is current when it leaves the queue
 

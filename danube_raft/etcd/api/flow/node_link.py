@@ -39,6 +39,7 @@ from danube_raft.etcd.api.flow.large_read_queue import LargeReads
 from danube_raft.etcd.api.flow.node_socket import NodeSocket, SocketCallbacks
 from danube_raft.etcd.api.flow.rejections import Rejections
 from danube_raft.etcd.api.flow.reply_decoder import ReplyDecoder, decode_reply, read_request_id
+from danube_raft.etcd.api.flow.upload_queue import UploadQueue
 from danube_raft.flow.memory import MemoryAccount
 from danube_raft.flow.ticket import Ticket
 from danube_raft.node.handler import SEVERAL_CALLERS
@@ -58,7 +59,7 @@ from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.watch_operations import WINDOW_MARKER_ID, WatchCreditOp
 
 _WRITE_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == WRITE)
-CREDIT_DIVISOR: Final = 4
+WINDOW_DIVISOR: Final = 4
 """The calls of one kind may have this fraction of `waiting_max_bytes` in flight."""
 TIMEOUT_SWEEP_INTERVAL_S = 1.0
 """How often new requests get their timers. Most have a response by then, and never need one."""
@@ -99,12 +100,16 @@ class NodeLink:
         self.config = config
         self.memory = MemoryAccount()
         self.rejections = Rejections()
-        credit_bytes = config.waiting_max_bytes // CREDIT_DIVISOR
-        self.call_queues = {kind: CallQueue(self.memory, self.rejections, credit_bytes) for kind in (READ, WRITE)}
-        """Where unary calls wait before they use this link."""
-        self.cpu_queue = CpuQueue()
         self.large_reads = LargeReads(self.memory)
         """Where large reads wait before they use this link."""
+        self.uploads = UploadQueue(self.memory, self.rejections)
+        max_window_bytes = config.waiting_max_bytes // WINDOW_DIVISOR
+        self.call_queues = {
+            kind: CallQueue(self.memory, self.rejections, self.large_reads.backlogs, max_window_bytes)
+            for kind in (READ, WRITE)
+        }
+        """Where unary calls wait before they use this link."""
+        self.cpu_queue = CpuQueue()
         self._loop = asyncio.get_running_loop()
         self.call_at_iteration_end: Callable[[Callable[[], None]], object] = self._loop.call_soon
 
@@ -339,7 +344,7 @@ class NodeLink:
         """Close the connection."""
         for timer in (self._timeout_sweep_timer, *self._reply_timers.values()):
             timer.cancel()
-        for queue in self.call_queues.values():
+        for queue in (self.uploads, *self.call_queues.values()):
             queue.close()
         self.cpu_queue.close()
         self._socket.close()

@@ -44,7 +44,7 @@ class ResponseMemory:
         if limit_bytes := status.get("memory_limit_bytes"):
             self._link.memory.update(limit_bytes, required_memory_bytes(self._store_bytes))
 
-        buffered_bytes = self._link.large_reads.buffers.total_bytes
+        buffered_bytes = self._link.large_reads.total_bytes
         if self._last_buffered_bytes - buffered_bytes > TRIM_THRESHOLD_BYTES:
             # The store may need the memory that clients have returned before the next periodic trim.
             trim_heap()
