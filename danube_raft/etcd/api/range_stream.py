@@ -2,7 +2,7 @@
 
 Rules:
 - The next page is read only after the previous page has been sent, so a call holds one page regardless of range size.
-- Each page waits for memory (`flow/large_read_queue.py`), and is then queued like a small response. Pages are small,
+- Each page waits for memory (`flow/large_read_queue.py`), and holds it until it has been sent. Pages are small,
   because an application may leave a stream unread while it waits for another.
 - Only the last response has the header, `more` and `count`.
 - As in etcd, sort orders other than by ascending key and revision filters are rejected. A sort target without an order
@@ -18,7 +18,7 @@ from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.execution import Execution
 from danube_raft.etcd.api.flow import large_read_queue
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
-from danube_raft.etcd.api.flow.large_read_queue import SHORT_READ, LargeResult, WaitForMemory
+from danube_raft.etcd.api.flow.large_read_queue import SHORT_READ, LargeRead, LargeResult, WaitForMemory
 from danube_raft.etcd.api.procedure import NodeRequest, Procedure
 from danube_raft.etcd.api.records import EtcdError, check_key, fill_key_value, key_range
 from danube_raft.etcd.grpc.call import Rpc, Status
@@ -65,8 +65,8 @@ class RangeStream:
         self._page_records = FIRST_PAGE_RECORDS
 
         self._running_page_read: Execution | None = None
-        self._has_unsent_response = False
-        """Whether the last response is still waiting to be sent. No procedure runs in the meantime."""
+        self._unsent_page: LargeRead | None = None
+        """The last response, while it waits to be sent. No procedure runs in the meantime."""
 
     def start(self) -> None:
         """Read the first page."""
@@ -140,13 +140,14 @@ class RangeStream:
         record_count = len(response.range_response.kvs)
         self._page_records = max(1, record_count * large_read_queue.SMALL_READ_BYTES * 3 // 4 // len(data))
 
-        self._has_unsent_response = True
-        read.release()
+        self._unsent_page = read
+        read.queue.hold_unsent(read, len(data))
         self._call.send(data)
 
     def _on_page_sent(self) -> None:
-        if self._has_unsent_response:
-            self._has_unsent_response = False
+        if (page := self._unsent_page) is not None:
+            self._unsent_page = None
+            page.release()
             self._running_page_read = self._client.run(self._read_page(), self._send, self._fail, self._call.exchange)
 
     def _fail(self, error: EtcdError) -> None:
@@ -155,7 +156,8 @@ class RangeStream:
 
     def _on_close(self) -> None:
         """Handle the closing of the call, which counts against its connection's limit until `finish`."""
-        if self._has_unsent_response:
+        if self._unsent_page is not None:
+            self._unsent_page.release()
             self._call.finish()
         elif self._running_page_read is not None:
             self._running_page_read.cancel()

@@ -15,6 +15,7 @@ from danube_raft.etcd.api.execution import Execution
 from danube_raft.etcd.api.flow.call_queue import CallQueue, OpenCall
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.flow.large_read_queue import LargeResult
+from danube_raft.etcd.api.flow.upload_queue import Upload
 from danube_raft.etcd.api.procedure import (
     NODE_REQUEST_TIMEOUT_MS,
     REQUEST_BYTES_PER_ADDED_MS,
@@ -50,7 +51,7 @@ class _UnaryCall:
     _waiting: tuple[CallQueue, OpenCall] | None = None
     _is_long: bool = False
     """Whether its connection counts it as a long message that waits."""
-    _upload_ticket: Ticket | None = None
+    _upload: Upload | None = None
 
     def on_long_message(self, message_bytes: int) -> None:
         """Leave the rest of the message with its client until the port has the memory for it."""
@@ -73,9 +74,9 @@ class _UnaryCall:
 
     def _start_upload(self, message_bytes: int) -> None:
         exchange = self._call.exchange
-        self._upload_ticket = self._client.issue_ticket(exchange, message_bytes)
-        self._client.link.uploads.start_upload(self, self._upload_ticket, exchange.connection)
-        exchange.grant_credit(message_bytes)
+        ticket = self._client.issue_ticket(exchange, message_bytes)
+        self._upload = self._client.link.uploads.start_upload(ticket, exchange.connection)
+        exchange.grant_credit()
 
     def on_request(self, request: Any) -> None:
         # A unary call has one message. Once work has started, later input must cause neither more work nor an error.
@@ -88,8 +89,9 @@ class _UnaryCall:
         if self._is_long:
             # The message may have fitted in the initial window, and so have needed no turn.
             self._withdraw()
-            self._client.link.uploads.mark_complete(self)
             exchange.set_partial_bytes(0)
+            if self._upload is not None:
+                self._upload.is_complete = True
 
         is_release = self._detect_release is not None and self._detect_release(request)
         if self._queue is None or is_release:
@@ -106,7 +108,7 @@ class _UnaryCall:
             self._count_as_long()
         # The call counts as short for its user's share, or a window full of slow calls would never have room for it.
         size_bytes = min(exchange.message_bytes, MESSAGE_START_BYTES)
-        if self._upload_ticket is None:
+        if self._upload is None:
             self._wait(queue, self._take_turn, exchange.arrived_at, size_bytes, exchange.message_bytes)
         else:
             # An upload has its memory. If it were late for its earlier wait, an overload would upload only to reject.
@@ -145,13 +147,12 @@ class _UnaryCall:
     def _stop_waiting(self) -> None:
         """Return whatever the call holds before it starts."""
         self._withdraw()
-        connection = self._call.exchange.connection
         if self._is_long:
             self._is_long = False
-            connection.count_long_messages(-1)
-        if self._upload_ticket is not None:
-            self._client.link.uploads.end_upload(self, self._upload_ticket, connection)
-            self._upload_ticket = None
+            self._call.exchange.connection.count_long_messages(-1)
+        if self._upload is not None:
+            self._client.link.uploads.end_upload(self._upload)
+            self._upload = None
 
     def _cancel(self) -> None:
         self._stop_waiting()

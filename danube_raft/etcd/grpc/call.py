@@ -173,6 +173,7 @@ class GrpcCall:
             if payload_offset + payload_bytes > total_bytes:
                 self._needed_bytes = _MESSAGE_PREFIX_BYTES + payload_bytes
                 if self._needed_bytes > MESSAGE_START_BYTES:
+                    exchange.message_bytes = payload_bytes
                     exchange.on_long_message(exchange.max_message_bytes if is_compressed else payload_bytes)
                 break
 

@@ -97,11 +97,11 @@ class Exchange(ABC):
         self.is_working = False
         """Whether work that the client cannot cancel is in progress. Request data is ignored in the meantime."""
         self.held_bytes = 0
-        """What a response in parts has yet to write."""
+        """What a large read holds for this response until it has been sent."""
         self.max_message_bytes = MAX_MESSAGE_BYTES
         """The limit on a request message in the form that the client sends, and also after decompression."""
         self.message_bytes = 0
-        """The size of the last request message as protobuf."""
+        """The size of the last request message as protobuf. While a long one arrives, its size on the wire."""
         self.on_data: Callable[[bytes], None] = ignore
         """Receives the request body in chunks."""
         self.on_end: Callable[[], None] = ignore
@@ -130,8 +130,8 @@ class Exchange(ABC):
     def withhold_credit(self) -> None:  # noqa: B027 -- HTTP/1.1 has no credit
         """Let the client send no more of this request until `grant_credit`."""
 
-    def grant_credit(self, message_bytes: int = 0) -> None:  # noqa: B027
-        """Let the client send the rest of this request, and `message_bytes` more on its connection."""
+    def grant_credit(self) -> None:  # noqa: B027
+        """Let the client send the rest of this request."""
 
     def set_partial_bytes(self, size: int) -> bool:  # noqa: ARG002
         """Set the number of bytes buffered for an incomplete message. Returns whether that is within the limit."""

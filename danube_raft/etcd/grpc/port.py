@@ -301,7 +301,7 @@ class HttpConnection(asyncio.Protocol):
         self._unconfirmed_bytes = buffered_bytes
         if isinstance(self._protocol, Http2):
             # A client that grants no window still accepts the acks of its pings.
-            return self._protocol.has_sent_queued_data or (has_transport_sent and self._is_writing_paused)
+            return self._protocol.has_sent_since_check or (has_transport_sent and self._is_writing_paused)
         return has_transport_sent
 
     def abort(self) -> None:

@@ -57,7 +57,6 @@ class Stream(Exchange):
         "_queue",
         "_queued_bytes",
         "_unread_checks",
-        "_waiting_bytes",
         "connection",
         "is_closed",
         "is_credit_withheld",
@@ -65,6 +64,7 @@ class Stream(Exchange):
         "receive_window",
         "received_bytes",
         "stream_id",
+        "waiting_bytes",
         "window",
     )
 
@@ -92,7 +92,7 @@ class Stream(Exchange):
         self._unread_checks = 0
         """The checks since the client last accepted queued data."""
         self._partial_message_bytes = 0
-        self._waiting_bytes = 0
+        self.waiting_bytes = 0
         """The start of a message that waits for credit. It is held in the memory for requests."""
 
     def has_large_backlog(self) -> bool:
@@ -102,23 +102,24 @@ class Stream(Exchange):
     def withhold_credit(self) -> None:
         self.is_credit_withheld = True
 
-    def grant_credit(self, message_bytes: int = 0) -> None:
-        self.is_credit_withheld = False
+    def grant_credit(self) -> None:
+        if self.is_credit_withheld:
+            self.is_credit_withheld = False
+            self.connection.grant_credit(self.message_bytes)
         increment = limits.RECEIVE_WINDOW_BYTES - self.receive_window
         if increment and not (self.is_closed or self.is_request_complete):
             self.receive_window += increment
             self.connection.write(pack_frame(FrameType.WINDOW_UPDATE, 0, self.stream_id, UINT32.pack(increment)))
-            self.connection.grant_credit(message_bytes)
 
     def set_partial_bytes(self, size: int) -> bool:
         connection = self.connection
         memory = connection.buffers.memory
-        if self._waiting_bytes:
-            memory.release(connection, self._waiting_bytes)
-            self._waiting_bytes = 0
+        if self.waiting_bytes:
+            memory.release(connection, self.waiting_bytes)
+            self.waiting_bytes = 0
         if self.is_credit_withheld and size:
-            self._waiting_bytes = size if memory.try_hold(connection, size) else 0
-            return bool(self._waiting_bytes)
+            self.waiting_bytes = size if memory.try_hold(connection, size) else 0
+            return bool(self.waiting_bytes)
 
         connection.partial_message_bytes += size - self._partial_message_bytes
         self._partial_message_bytes = size
@@ -222,6 +223,7 @@ class Stream(Exchange):
 
         connection.window -= size
         connection.has_sent_since_ping = True
+        connection.has_sent_since_check = True
         stream_id = self.stream_id
         connection.write(
             b"".join((
@@ -259,6 +261,7 @@ class Stream(Exchange):
             if not self._is_in_parts:
                 connection.unsent_bytes -= size
             connection.has_sent_since_ping = True
+            connection.has_sent_since_check = True
             connection.has_sent_queued_data = True
             connection.write(FRAME_HEADER.pack(size << 8 | _DATA_FRAME_TYPE, 0, self.stream_id) + data)
 
@@ -309,8 +312,9 @@ class Streams(Connection):
         """Whether the transport's write buffer is full."""
         self.has_sent_since_ping = False
         """Whether response data has been sent since the last ping."""
+        self.has_sent_since_check = False
         self.has_sent_queued_data = False
-        """Whether queued data has been sent since the last check."""
+        """Whether any response data has been sent since the last check, and whether some of it had been queued."""
         self.on_blocked: Callable[[], None] = ignore
         """Called when response data stays queued, which can happen without any traffic."""
 
@@ -345,6 +349,7 @@ class Streams(Connection):
         """Called once a second."""
         for stream in list(self._blocked_streams.values()):
             stream.check_unread()
+        self.has_sent_since_check = False
         self.has_sent_queued_data = False
 
     def try_add_to_window(self, increment: int) -> bool:
@@ -364,7 +369,7 @@ class Streams(Connection):
         """Close a stream whose response has been sent."""
         stream.is_finished = True
         stream.is_closed = True
-        if self.partial_message_bytes or stream.is_credit_withheld:
+        if self.partial_message_bytes or stream.waiting_bytes:
             stream.set_partial_bytes(0)
         self.streams.pop(stream.stream_id, None)
         if self._blocked_streams:

@@ -352,6 +352,21 @@ def test_writes_wait_only_if_they_return_large_ranges(port):
     assert len(txn.response.responses[1].response_range.kvs) == len(delete.response.prev_kvs) == KEY_COUNT
 
 
+def test_write_that_returns_one_page_does_not_wait_for_lists(port):
+    port.fill_memory()
+    assert len(port.call("DeleteRange", key=b"k00", range_end=b"k02", prev_kv=True).response.prev_kvs) == 2
+
+
+def test_unread_pages_of_streams_keep_to_the_credit_of_their_connection(port):
+    connection = port.connect(is_reading=False)
+    calls = [port.start(connection, "RangeStream", **ALL_KEYS) for _ in range(30)]
+    port.settle()
+    assert 0 < connection.server.unsent_bytes < LIST_BYTES
+    set_reading(connection, True)
+    port.settle()
+    assert {len(call.response.range_response.kvs) for call in calls} == {KEY_COUNT}
+
+
 def test_connection_that_does_not_read_delays_only_itself(port):
     connection = port.connect(is_reading=False)
     unread_calls = [port.start(connection) for _ in range(6)]
@@ -425,7 +440,7 @@ def test_waiting_and_paused_reads_survive_a_compaction(port, method, monkeypatch
     fields = ALL_KEYS if method == "Range" else {"success": [{"request_range": ALL_KEYS}] * 2}
     calls = [port.start(None, method, **fields) for _ in range(3)]
     while not port.is_reading_pages():
-        port.step()
+        assert port.step() or port.step()
     with monkeypatch.context() as patch:
         patch.setattr(port.long_reads, "advance", lambda: None)
         port.settle()

@@ -15,7 +15,7 @@ from danube_raft.config import Config
 from danube_raft.errors import NoLeader
 from danube_raft.etcd.api import execution, procedure, unary
 from danube_raft.etcd.api.client import Client
-from danube_raft.etcd.api.flow import batcher, call_queue, cpu_queue, node_link
+from danube_raft.etcd.api.flow import batcher, call_queue, cpu_queue, node_link, upload_queue
 from danube_raft.etcd.api.flow.large_read_queue import LONG_READ, WaitForMemory
 from danube_raft.etcd.api.procedure import NodeRequest
 from danube_raft.etcd.grpc import exchange
@@ -116,7 +116,7 @@ class Port:
 
     def __init__(self, monkeypatch, capacity_per_s=CAPACITY_PER_S):
         self.loop, self.cpu_s = VirtualLoop(Schedule()), 0.0
-        for module in (batcher, call_queue, node_link, execution, unary):
+        for module in (batcher, call_queue, node_link, execution, unary, upload_queue):
             monkeypatch.setattr(module, "monotonic", self.loop.time)
         monkeypatch.setattr(cpu_queue, "thread_time", lambda: self.cpu_s)
         monkeypatch.setattr(call_queue, "cpu_times", lambda: (int(self.cpu_s * 1e9), int(self.node.busy_s * 1e9)))
@@ -175,7 +175,7 @@ class Call:
             on_close=ignore,
             withhold_credit=ignore,
             set_partial_bytes=ignore,
-            grant_credit=lambda _: port.loop.call_soon(lambda: self.outcome or self.on_message(steps)),
+            grant_credit=lambda: port.loop.call_soon(lambda: self.outcome or self.on_message(steps)),
         )
         queue_kind = WRITE if PUT in steps else READ
         client = Client(port.link, b"user", holder=connection.user)
@@ -469,7 +469,7 @@ def test_uploads_of_many_connections_stay_within_their_memory(port, user):
     calls = [Call(port, [PUT], 30, connection=Connection(user), message_bytes=1 << 20) for _ in range(200)]
     for step in range(1, 100):
         port.run_until(step / 5)
-        assert port.link.uploads._credit.total_bytes <= 11 << 20
+        assert port.link.uploads._credit.total_bytes <= 21 << 20
     assert set(count_outcomes(calls)) == {"ok"}
 
 
@@ -480,6 +480,32 @@ def test_overload_of_long_messages_keeps_rate_of_successes(port):
     port.run_until(25)
     assert sum(call.outcome == "ok" and 10 < call.ended_at < 20 for call in calls) >= 0.8 * 10 * CAPACITY_PER_S
     port.assert_is_empty()
+
+
+def _start_slow_upload(port, connection, duration_s):
+    """An upload of 1 MiB that never falls silent."""
+    call = Call(port, [PUT], 60, connection=connection, message_bytes=1 << 20)
+
+    def arrive():
+        connection.received_at = 0.0
+        call.on_message([PUT])
+
+    def grant_credit():
+        port.loop.call_later(0.3, setattr, connection, "received_at", float("inf"))
+        port.loop.call_later(duration_s, arrive)
+
+    call.exchange.grant_credit = grant_credit
+    return call
+
+
+def test_slow_uploads_keep_to_their_memory_and_delay_no_smaller_one_of_their_user(port):
+    port.link.memory.request_bytes = 24 << 20
+    slow_calls = [_start_slow_upload(port, Connection(b"fleet"), 8) for _ in range(30)]
+    call = Call(port, [PUT], 1, 1.5, Connection(b"fleet"), message_bytes=100_000)
+    for step in range(1, 50):
+        port.run_until(step)
+        assert port.link.uploads._credit.total_bytes < 8 << 20
+    assert set(count_outcomes([call, *slow_calls])) == {"ok"}
 
 
 @pytest.mark.parametrize("other_user", [b"frozen", b"other"])

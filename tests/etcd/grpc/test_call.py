@@ -119,6 +119,14 @@ def test_rest_of_a_long_message_waits_for_credit():
     assert client.response(stream_id)[1][5:] == b"80000"
 
 
+def test_truncated_long_message_returns_its_memory():
+    client, stream_id, _ = open_long_message(80_000)
+    client.exchanges[0].grant_credit()
+    client.h2.end_stream(stream_id)
+    client.step()
+    assert (client.exchanges[0].is_closed, client.server.buffers.memory._held_request_bytes) == (True, 0)
+
+
 def test_client_that_sends_without_credit_is_reset():
     client, stream_id, _ = open_long_message(1 << 20)
     client.server.receive(pack_frame(FrameType.DATA, 0, stream_id, bytes(1)))

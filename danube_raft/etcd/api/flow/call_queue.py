@@ -134,7 +134,7 @@ class CallQueue:
             return True
         if self._credit.total_bytes and not self._credit.has_room(connection):
             return True
-        if not self.lines and self.window.used < self.window.limit:
+        if not self._order.items_by_user and self.window.used < self.window.limit:
             return False
         return not self._is_within_share(self.find_user(connection, headers), message_bytes)
 
@@ -338,7 +338,7 @@ class CallQueue:
             self._timed_ticket = None
             if has_completed:
                 self._adapt(monotonic())
-        if self.lines and self._advance_handle is None:
+        if self._order.items_by_user and self._advance_handle is None:
             self._schedule()
 
     def _adapt(self, now: float) -> None:

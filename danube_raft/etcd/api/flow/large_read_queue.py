@@ -1,7 +1,7 @@
 """Large reads wait here until the port has memory for their responses.
 
 A read is large if its result exceeds what was set aside for it (`grpc/send_buffers.py`). Reads of one page have their
-own queue and memory, so that lists do not delay the get of a large value, however slowly they are read. In each queue:
+own queue and memory, so that long lists do not delay the get of a large value. In each queue:
 
 - `MAX_READERS` read at a time, in the order of a `FairQueue`. A waiting read holds no records, and has no revision yet.
 - A read starts only while there is room, and holds its memory until it has been sent.
@@ -214,17 +214,15 @@ class LargeReadQueue:
 
     def send(self, read: LargeRead, call: Rpc, message: ChunkedMessage) -> None:
         """Pass a complete response to its connection one part at a time, and then release the read."""
-
-        def on_progress(_: int) -> None:
-            call.exchange.held_bytes = message.size_bytes - message.freed_bytes
-            self._hold(read, call.exchange.held_bytes)
-            self.advance()
-
-        self._readers.pop(read, None)
         call.exchange.on_close = read.release
-        call.exchange.held_bytes = message.size_bytes
-        self._hold(read, message.size_bytes)
-        call.finish_with_parts(message, on_progress)
+        self.hold_unsent(read, message.size_bytes)
+        call.finish_with_parts(message, lambda _: self.hold_unsent(read, message.size_bytes - message.freed_bytes))
+
+    def hold_unsent(self, read: LargeRead, size_bytes: int) -> None:
+        """Record that a read is complete, and that its client has yet to accept this much."""
+        self._readers.pop(read, None)
+        read.exchange.held_bytes = size_bytes
+        self._hold(read, size_bytes)
         self.advance()
 
     def release(self, read: LargeRead) -> None:
@@ -237,6 +235,7 @@ class LargeReadQueue:
         if read.share is not None:
             self._shared_lists.remove(read.share)
         self._hold(read, 0)
+        read.exchange.held_bytes = 0
         self._leave_backlog(read)
 
         connection = read.exchange.connection
@@ -295,6 +294,7 @@ class LargeReads:
         """Complete a call with a whole response, which is part of its connection's backlog until it has been sent."""
         call.finish(message)
         exchange = call.exchange
+        # An exchange drops its callbacks when it closes.
         if exchange.on_close is not ignore:
             size_bytes = len(message) + REQUEST_OVERHEAD_BYTES
             self.backlogs.add(exchange.connection, size_bytes)

@@ -7,7 +7,7 @@
 Step 1 checks the permissions and meets the consistency level. Any later state of the node meets that level too, so the
 other steps need no quorum, and identical lists can share them (`shared_lists.py`).
 
-A write can run only once. If it returns ranges, step 1 reads those ranges first, and the write waits if they are large.
+A write can run only once. If it returns ranges, steps 1 and 2 read them first, and it runs where they fit.
 """
 
 from __future__ import annotations
@@ -80,15 +80,21 @@ def wait_before_write(steps: Iterable[Operation[Any]]) -> Reading[None]:
         return
 
     size_estimate = ReadTxnOp(compare=(), then=ranges, else_=(), max_bytes=large_read_queue.SMALL_READ_BYTES)
+    if (yield from _is_too_large(size_estimate)):
+        yield WaitForMemory(SHORT_READ)
+        if (yield from _is_too_large(size_estimate._replace(max_bytes=large_read_queue.SHORT_READ_BYTES))):
+            yield WaitForMemory(LONG_READ)
+
+
+def _is_too_large(size_estimate: ReadTxnOp) -> Reading[bool]:
     try:
         reply = yield NodeRequest(size_estimate, STALE, retries_denial=False, logs_denial=False)
     except EtcdError as error:
         # If a range is invalid or denied, only the write shows whether that matters.
         if error.code == Uncertain.code:
             raise
-    else:
-        if not has_result(reply):
-            yield WaitForMemory(LONG_READ)
+        return False
+    return not has_result(reply)
 
 
 def _returned_range(step: Operation[Any]) -> RangeStep | None:
