@@ -167,7 +167,8 @@ class Execution:
     def _leave_window(self, has_completed: bool = False) -> None:
         """A call that has timed out counts as completed, because it shows a lower bound of the latency."""
         if self._reserved_bytes:
-            self._client.link.large_reads.buffers.reserved_bytes -= self._reserved_bytes
+            assert self._exchange is not None
+            self._client.link.large_reads.backlogs.add(self._exchange.connection, -self._reserved_bytes)
             self._reserved_bytes = 0
         if (queue := self._queue) is not None and self._ticket is not None:
             self._queue = None
@@ -231,9 +232,10 @@ class Execution:
         if ticket is not None and self._large_read is not None:
             # Other large reads wait for this one.
             ticket = ticket.for_second_line()
-        elif isinstance(operation, _LIMITED_READ_OPS) and operation.max_bytes:
+        elif isinstance(operation, _LIMITED_READ_OPS) and operation.max_bytes and self._exchange is not None:
             if not self._reserved_bytes:
-                self._reserved_bytes = self._client.link.large_reads.buffers.reserve(operation.max_bytes)
+                backlogs = self._client.link.large_reads.backlogs
+                self._reserved_bytes = backlogs.reserve(self._exchange.connection, operation.max_bytes)
             if self._reserved_bytes < operation.max_bytes:
                 operation = operation._replace(max_bytes=self._reserved_bytes)
         self._request_id = self._client.link.request(

@@ -221,7 +221,7 @@ class _UnaryCall:
         if type(response) in (ChunkedMessage, LargeResult):
             self._client.link.large_reads.send(self._call, response)
         else:
-            self._client.link.large_reads.send_at_once(self._call, response.SerializeToString())
+            self._client.link.large_reads.backlogs.send(self._call, response.SerializeToString())
 
     def _on_error(self, error: EtcdError) -> None:
         if self._queue is None:

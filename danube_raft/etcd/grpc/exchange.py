@@ -97,7 +97,7 @@ class Exchange(ABC):
         self.is_working = False
         """Whether work that the client cannot cancel is in progress. Request data is ignored in the meantime."""
         self.held_bytes = 0
-        """What a large read holds for this response until it has been sent."""
+        """What the handler counts for this response until it has been sent."""
         self.max_message_bytes = MAX_MESSAGE_BYTES
         """The limit on a request message in the form that the client sends, and also after decompression."""
         self.message_bytes = 0
@@ -156,7 +156,7 @@ class Exchange(ABC):
     @property
     @abstractmethod
     def connection_unsent_bytes(self) -> int:
-        """The data that the responses on this connection have queued, except for those in parts."""
+        """The data that the responses on this connection have queued, except for unary ones in HTTP/2."""
 
     def finish_with_parts(
         self, parts: Iterable[bytes], on_progress: Callable[[int], None], trailers: HeaderFields | None = None

@@ -5,7 +5,7 @@ becomes active when it opens, receives, sends or queues data. It stays active un
 running timeout and no rate limit that has yet to recover.
 
 A connection that keeps reading is never closed. One that has stopped is closed, the largest first, while watches or
-large reads wait for the memory that it holds. Otherwise it has `SLOW_READER_TIMEOUT_S`.
+calls wait for the memory that it holds. Otherwise it has `SLOW_READER_TIMEOUT_S`.
 
 A full port has a reserve for the owners of few connections. A connection belongs to its host, until a certificate names
 its user. Tokens do not count, because a client that is rejected only at its first call would not try another node.
@@ -69,11 +69,11 @@ class BufferUsage(NamedTuple):
     request_bytes: int
     """Incomplete messages."""
     response_bytes: int
-    large_bytes: int
-    """The responses of large reads, which `response_bytes` leaves out."""
+    held_bytes: int
+    """The responses that their handlers count, and `response_bytes` leaves out."""
 
 
-_NO_USAGE = BufferUsage(False, False, request_bytes=0, response_bytes=0, large_bytes=0)
+_NO_USAGE = BufferUsage(False, False, request_bytes=0, response_bytes=0, held_bytes=0)
 
 
 class Owner(NamedTuple):
@@ -277,19 +277,19 @@ class HttpConnection(asyncio.Protocol):
         self._measure_transport_buffer()
         protocol = self._protocol
         request_bytes = 0 if protocol is None else protocol.partial_message_bytes
-        large_bytes = 0 if protocol is None else protocol.held_bytes
+        held_bytes = 0 if protocol is None else protocol.held_bytes
         response_bytes = self._charged_bytes
         if isinstance(protocol, Http2):
             response_bytes += protocol.unsent_bytes
 
-        is_unread = not self._check_progress() and response_bytes + large_bytes > 0
+        is_unread = not self._check_progress() and response_bytes + held_bytes > 0
         self._unread_checks = self._unread_checks + 1 if is_unread else 0
         self._last_usage = BufferUsage(
             self._received_bytes * SLOW_UPLOAD_CHECKS < min(request_bytes, self._last_usage.request_bytes),
             self._unread_checks >= STOPPED_READER_CHECKS,
             request_bytes,
             response_bytes,
-            large_bytes,
+            held_bytes,
         )
         self._received_bytes = 0
         return self._last_usage
@@ -552,10 +552,10 @@ class GrpcPort:
         if buffers.is_full:
             excess_bytes = buffers.total_bytes - int(CREDIT_FRACTION * buffers.memory.response_bytes)
             _close_largest(stopped_usages, attrgetter("response_bytes"), excess_bytes, "unread responses")
-        if buffers.is_large_read_waiting():
+        if buffers.are_calls_waiting():
             # With only a little room, the next read would soon wait again.
-            excess_bytes = sum(usage.large_bytes for usage in usages.values()) * 3 // 4
-            _close_largest(stopped_usages, attrgetter("large_bytes"), excess_bytes, "unread responses")
+            excess_bytes = sum(usage.held_bytes for usage in usages.values()) * 3 // 4
+            _close_largest(stopped_usages, attrgetter("held_bytes"), excess_bytes, "unread responses")
 
     async def drain(self, wait_s: float) -> None:
         """Stop listening, and close each connection once its requests are complete, or after `wait_s` seconds."""

@@ -2,7 +2,7 @@
 
 Invariants:
 - Data is sent as far as both windows and the transport allow.
-- `unsent_bytes` is the total size of the streams' queues, except for responses in parts, which their owner counts.
+- `unsent_bytes` is the total size of the streams' queues, except for unary responses, which their handlers count.
 - A stream is in `_blocked_streams` while it has queued data that cannot be sent.
 - `cancelled_but_running_count` counts cancelled requests whose work is still in progress:
   `len(streams) + cancelled_but_running_count ≤ max_calls`.
@@ -52,7 +52,7 @@ class Stream(Exchange):
     __slots__ = (
         "_final_frame",
         "_has_sent_headers",
-        "_is_in_parts",
+        "_is_unary",
         "_partial_message_bytes",
         "_queue",
         "_queued_bytes",
@@ -88,7 +88,7 @@ class Stream(Exchange):
         self._final_frame: bytes | None = None
         """The final frame, set once the response is complete."""
         self._has_sent_headers = False
-        self._is_in_parts = False
+        self._is_unary = False
         self._unread_checks = 0
         """The checks since the client last accepted queued data."""
         self._partial_message_bytes = 0
@@ -156,7 +156,7 @@ class Stream(Exchange):
         self._end_work()
         # Earlier data of a stream must leave `unsent_bytes` as it has entered it.
         assert not self._queued_bytes
-        self._is_in_parts = True
+        self._is_unary = True
         super().finish_with_parts(parts, on_progress, trailers)
 
     def write(self, data: bytes | memoryview) -> None:
@@ -164,7 +164,7 @@ class Stream(Exchange):
         size = len(data)
         if not size or self.is_finished:
             return
-        if not self._is_in_parts:
+        if not self._is_unary:
             if self._queued_bytes + size > limits.MAX_FRAME_BYTES and connection.is_over_limit():
                 self.abort()
                 return
@@ -214,6 +214,7 @@ class Stream(Exchange):
             or size > connection.max_frame_bytes
         )
         if not can_send_at_once:
+            self._is_unary = not self._has_sent_headers
             if not self.is_finished and not self._has_sent_headers:
                 self._has_sent_headers = True
                 connection.write(pack_frame(FrameType.HEADERS, END_HEADERS, self.stream_id, headers))
@@ -258,7 +259,7 @@ class Stream(Exchange):
             self.window -= size
             self._queued_bytes -= size
             self._unread_checks = 0
-            if not self._is_in_parts:
+            if not self._is_unary:
                 connection.unsent_bytes -= size
             connection.has_sent_since_ping = True
             connection.has_sent_since_check = True
@@ -278,7 +279,7 @@ class Stream(Exchange):
         self.is_finished = True
         self.is_closed = True
         self.set_partial_bytes(0)
-        if not self._is_in_parts:
+        if not self._is_unary:
             self.connection.unsent_bytes -= self._queued_bytes
         self._queue = None
         self._queued_bytes = 0
@@ -324,7 +325,7 @@ class Streams(Connection):
 
     @property
     def held_bytes(self) -> int:
-        """What the responses in parts that wait for the client have yet to write."""
+        """What their handlers count for the responses that wait for the client."""
         return sum(stream.held_bytes for stream in self._blocked_streams.values())
 
     def is_over_limit(self) -> bool:

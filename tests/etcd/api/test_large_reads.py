@@ -14,13 +14,13 @@ from danube_raft.config import Config
 from danube_raft.errors import FutureRevision, PermissionDenied
 from danube_raft.etcd.api import front, gateway, kv, messages
 from danube_raft.etcd.api.client import Client
-from danube_raft.etcd.api.flow import chunks, large_read_queue, response_memory
+from danube_raft.etcd.api.flow import backlogs, chunks, large_read_queue, response_memory
 from danube_raft.etcd.api.flow.chunks import CHUNK_BYTES, ChunkedMessage
 from danube_raft.etcd.api.flow.large_read_queue import LONG_READ
 from danube_raft.etcd.api.records import translate_error
 from danube_raft.etcd.api.txn import txn as serve_txn
 from danube_raft.etcd.api.unary import serve_unary
-from danube_raft.etcd.grpc import limits, send_buffers
+from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.call import GrpcCall, Status
 from danube_raft.etcd.grpc.frames import ErrorCode
 from danube_raft.kv import transaction
@@ -108,7 +108,7 @@ class Port:
     def step(self):
         self.node.advance(1)
         has_replies = self.link.deliver_replies()
-        self.peak_held_bytes = max(self.peak_held_bytes, self.link.large_reads.total_bytes)
+        self.peak_held_bytes = max(self.peak_held_bytes, self.long_reads.responses.total_bytes)
         for connection in self.connections:
             connection.step()
         return has_replies
@@ -152,7 +152,7 @@ def port(monkeypatch):
     for queue in port.link.large_reads.queues.values():
         assert not any((queue._readers, list(queue._waiting), queue._passed_over, queue.responses.bytes_by_connection))
         assert not any((queue._shared_lists.counts, queue._shared_lists.outcomes))
-    assert (port.buffers.total_bytes, port.buffers.reserved_bytes, port.memory._held_request_bytes) == (0, 0, 0)
+    assert (port.buffers.total_bytes, port.memory._held_request_bytes) == (0, 0)
     assert not port.link.large_reads.backlogs.bytes_by_connection
 
 
@@ -217,7 +217,7 @@ def test_unsent_lists_delay_only_long_reads(port):
     assert port.call("Range", key=b"small").response.count == 1
     assert port.call("Range", **ALL_KEYS, count_only=True).response.count == KEY_COUNT
     assert len(port.call("Range", **ALL_KEYS, limit=2).response.kvs) == 2
-    assert (waiting.is_done, port.buffers.is_large_read_waiting()) == (False, True)
+    assert (waiting.is_done, port.buffers.are_calls_waiting()) == (False, True)
     for call in unread_calls:
         set_reading(call.connection, True)
     port.settle()
@@ -384,7 +384,7 @@ async def test_connection_starts_no_more_calls_than_it_reads(port, method):
     for _ in range(60):
         calls.append(port.start(connection, method, **fields))
         port.settle()
-    assert 0 < connection.server.unsent_bytes < 20 * VALUE_BYTES
+    assert 0 < connection.server.held_bytes < port.memory.response_bytes * 2 // 3
     assert port.call(method, **fields).is_done
 
     set_reading(connection, True)
@@ -394,14 +394,47 @@ async def test_connection_starts_no_more_calls_than_it_reads(port, method):
     assert {call.status for call in calls} == {(0, "")}
 
 
+def test_burst_of_reads_delays_no_other_call_of_its_connection(port, monkeypatch):
+    monkeypatch.setattr(backlogs, "MIN_RESERVATION_BYTES", 1)
+    monkeypatch.setattr(backlogs, "REQUEST_OVERHEAD_BYTES", 0)
+    monkeypatch.setattr(large_read_queue, "WAITING_OVERHEAD_BYTES", 0)
+    connection = port.connect(is_reading=False)
+    for _ in range(200):
+        port.start(connection, key=b"k00")
+    port.settle()
+    port.start(connection, "Put", key=b"small")
+    port.settle()
+    assert port.call("Range", key=b"small").response.count == 1
+
+
+def test_unread_events_leave_reads_small(port):
+    port.buffers.add(port.memory.response_bytes)
+    calls = [port.start(port.reader, key=b"k00") for _ in range(3)]
+    port.step()
+    port.buffers.add(-port.memory.response_bytes)
+    assert all(call.is_done for call in calls)
+
+
+def test_results_of_writes_keep_to_the_ceiling(port, monkeypatch):
+    monkeypatch.setattr(backlogs, "MAX_FRAME_BYTES", 100)
+    connection = port.connect(is_reading=False)
+    for _ in range(40):
+        port.start(connection, "Put", key=b"k00", value=bytes(VALUE_BYTES), prev_kv=True)
+    port.settle()
+    assert connection.resets()
+    assert connection.server.held_bytes < port.memory.response_bytes
+
+
 def test_small_reads_in_flight_return_no_more_than_is_set_aside(port, monkeypatch):
-    monkeypatch.setattr(send_buffers, "MIN_RESERVATION_BYTES", 1)
-    monkeypatch.setattr(send_buffers, "RESERVATION_DIVISOR", 4)
+    monkeypatch.setattr(backlogs, "MIN_RESERVATION_BYTES", 1)
+    monkeypatch.setattr(backlogs, "RESERVATION_DIVISOR", 4)
+    monkeypatch.setattr(backlogs, "REQUEST_OVERHEAD_BYTES", 0)
+    monkeypatch.setattr(large_read_queue, "WAITING_OVERHEAD_BYTES", 0)
     port.memory.response_bytes = 20 * VALUE_BYTES
     connection = port.connect(is_reading=False)
     calls = [port.start(connection, key=b"k00") for _ in range(30)]
     port.settle()
-    assert 0 < port.buffers.total_bytes <= port.memory.response_bytes // 2
+    assert 0 < connection.server.held_bytes <= port.memory.response_bytes // 2
     set_reading(connection, True)
     port.settle()
     assert {len(call.response.kvs[0].value) for call in calls} == {VALUE_BYTES}
@@ -423,10 +456,10 @@ def test_cancellation_frees_reads_in_every_state(port):
     assert not any(connection.server.cancelled_but_running_count for connection in port.connections)
 
 
-def test_waiting_reads_are_limited(port):
+async def test_waiting_reads_are_limited(port):
     port.fill_memory()
-    port.memory.request_bytes = 30 * large_read_queue.WAITING_OVERHEAD_BYTES
-    calls = [port.start(port.connect(user=b"heavy")) for _ in range(31)]
+    connection = port.connect()
+    calls = [port.start(connection, "RangeStream", **ALL_KEYS, sort_target=1) for _ in range(45)]
     port.settle()
     assert not calls[0].is_done
     assert calls[-1].status == (Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")

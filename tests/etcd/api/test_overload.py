@@ -146,7 +146,7 @@ class Port:
         link = self.link
         assert (link._pending_requests, link.memory._request_bytes_by_user) == ({}, {})
         assert not link.uploads._credit.total_bytes
-        assert not link.large_reads.buffers.reserved_bytes
+        assert not link.large_reads.backlogs.total_bytes
         for queue in (link.uploads, *link.call_queues.values()):
             assert (queue.lines, queue.window.used, queue._load_by_user) == ({}, 0, {})
 

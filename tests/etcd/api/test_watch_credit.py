@@ -334,3 +334,14 @@ async def test_progress_does_not_overtake_the_events_that_a_pause_has_dropped(mo
     last_reply(reply_at(6, (6,)))
     set_reading(call, True)
     assert [response.watch_id for response in call.take_responses() if not response.created] == [0, 1]
+
+
+@pytest.mark.parametrize(("value_bytes", "is_paused"), [(10, False), (SHARE_BYTES // 100, True)])
+async def test_full_port_still_sends_small_events(value_bytes, is_paused):
+    (call,) = open_calls(1)
+    create_watches(call, 1)
+    on_frame = call.link.watch_callbacks[-1]
+    on_frame(reply_at(1, 1, 1))
+    call.link.large_reads.buffers.add(SHARE_BYTES * 9 // 10)
+    on_frame(events_frame(2, value=bytes(value_bytes)))
+    assert bool(on_frame.__self__.node_watch_id) != is_paused

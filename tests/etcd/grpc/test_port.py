@@ -96,7 +96,7 @@ async def test_stalled_large_responses_are_closed_only_if_another_read_waits(is_
         port.buffers.memory.response_bytes = 10 << 20
         for exchange, size_mib in zip(exchanges, (0, 1, 4), strict=True):
             exchange.held_bytes = size_mib << 20
-        port.buffers.is_large_read_waiting = lambda: is_read_waiting
+        port.buffers.are_calls_waiting = lambda: is_read_waiting
         await check_limits(port, port_module.STOPPED_READER_CHECKS + 1)
         assert [each.is_finished for each in exchanges] == [False, False, is_read_waiting]
 

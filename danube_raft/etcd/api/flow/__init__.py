@@ -4,6 +4,7 @@ A call passes the call queue, its window, a batcher and the socket. A large repl
 
     upload_queue.py                   long messages wait at their clients for memory
     call_queue.py, rejections.py      calls wait for room in the window; counts those that it rejects
+    backlogs.py                       what each connection has started and not read; its credit in the call queues
     cpu_queue.py                      large transactions and large replies wait for CPU time
     node_link.py                      the requests to the kv-server, and their replies
     batcher.py, batch_window.py       writes and linearizable reads wait for each other; for how long

@@ -1,35 +1,31 @@
 """Large reads wait here until the port has memory for their responses.
 
-A read is large if its result exceeds what was set aside for it (`grpc/send_buffers.py`). Reads of one page have their
+A read is large if its result exceeds what was set aside for it (`backlogs.py`). Reads of one page have their
 own queue and memory, so that long lists do not delay the get of a large value. In each queue:
 
 - `MAX_READERS` read at a time, in the order of a `FairQueue`. A waiting read holds no records, and has no revision yet.
 - A read starts only while there is room, and holds its memory until it has been sent.
 - A connection that has used up its credit is passed over, so that it delays only its own reads.
 - Only the oldest reader grows beyond `HUGE_READ_FRACTION`. Beyond the share, it needs memory that is measured free.
-
-A connection's *backlog* is its reads that wait here, and its small responses that wait for the client. It is the credit
-of the call queues, so a connection starts no more calls than it reads.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
-from functools import partial
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from danube_raft.config import MIB
+from danube_raft.etcd.api.flow.backlogs import Backlogs
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.flow.shared_lists import ListShare, SharedLists
 from danube_raft.etcd.api.records import EtcdError, server_error
 from danube_raft.etcd.grpc.call import Rpc, Status
-from danube_raft.etcd.grpc.exchange import Connection, Exchange, ignore
+from danube_raft.etcd.grpc.exchange import Connection, Exchange
 from danube_raft.etcd.grpc.send_buffers import SendBuffers
 from danube_raft.flow.credit import Credit
 from danube_raft.flow.memory import MemoryAccount
 from danube_raft.flow.queue import FairQueue
-from danube_raft.flow.ticket import REQUEST_OVERHEAD_BYTES
 
 ReadKind: TypeAlias = Literal["short", "long"]
 SHORT_READ: Final = "short"
@@ -50,11 +46,9 @@ MIN_CONNECTIONS: Final = 4
 CONNECTION_FRACTION: Final = 1 / 8
 """Of the free memory of a queue."""
 QUEUE_FRACTION: Final = 1 / 2
-"""This and the next three are fractions of the responses' share. More would take the memory of a burst of writes."""
+"""This and the next two are fractions of the responses' share. More would take the memory of a burst of writes."""
 HUGE_READ_FRACTION: Final = 1 / 8
 SHARED_LISTS_FRACTION: Final = 1 / 16
-BACKLOG_FRACTION: Final = 1 / 4
-MIN_BACKLOG_BYTES: Final = 32 << 10
 WAITING_OVERHEAD_BYTES: Final = 4_096
 
 
@@ -84,7 +78,6 @@ class LargeRead:
         self.share = share
         self.waiting_bytes = exchange.message_bytes + WAITING_OVERHEAD_BYTES
         self.held_bytes = 0
-        self.is_in_backlog = False
         self.is_released = False
         self.resume: Callable[[EtcdError | None], None] | None = None
         """Continues the procedure. It is set while the read waits to start, or to read its next page."""
@@ -135,19 +128,15 @@ class LargeReadQueue:
 
     def _add(self, read: LargeRead) -> str:
         """Returns why the read cannot wait, or an empty string."""
-        if not self._memory.try_hold(read.user, read.waiting_bytes):
+        backlogs = self._owner.backlogs
+        # The pages of a stream pass no call queue.
+        if backlogs.total_bytes > 2 * backlogs.get_limit_bytes() and not backlogs.has_room(read.exchange.connection):
             return "too many requests"
-        read.is_in_backlog = True
-        self._owner.backlogs.add(read.exchange.connection, read.waiting_bytes)
+        backlogs.add(read.exchange.connection, read.waiting_bytes)
         # Without authentication, every connection is a new user, and only the request hints at its cost.
         has_limit = read.share is not None and read.share.operation.limit is not None
         self._waiting.push(read.user, read.exchange.connection, read, first_cost=0 if has_limit else 1)
         return ""
-
-    def _leave_backlog(self, read: LargeRead) -> None:
-        if read.is_in_backlog:
-            read.is_in_backlog = False
-            self._owner.backlogs.add(read.exchange.connection, -read.waiting_bytes)
 
     def _grow(self, read: LargeRead, held_bytes: int) -> str:
         """Returns why the read cannot continue, or an empty string."""
@@ -201,8 +190,7 @@ class LargeReadQueue:
             self._passed_over.setdefault(connection, OrderedDict())[read] = None
             return None
 
-        self._memory.release(read.user, read.waiting_bytes)
-        self._leave_backlog(read)
+        self._owner.backlogs.add(connection, -read.waiting_bytes)
         if read.is_released:
             return None
         outcome = None if read.share is None else read.share.find_outcome()
@@ -236,7 +224,6 @@ class LargeReadQueue:
             self._shared_lists.remove(read.share)
         self._hold(read, 0)
         read.exchange.held_bytes = 0
-        self._leave_backlog(read)
 
         connection = read.exchange.connection
         if (passed_over := self._passed_over.get(connection)) is not None:
@@ -249,25 +236,27 @@ class LargeReadQueue:
 
 
 class LargeReads:
-    """The queues of one port, and the way of every unary response to its connection."""
+    """The queues of one port, and the other memory for its responses."""
 
     def __init__(self, memory: MemoryAccount) -> None:
         self.buffers = SendBuffers(memory)
-        self.backlogs: Credit[Connection] = Credit(
-            lambda: BACKLOG_FRACTION * memory.response_bytes, fraction=1, min_bytes=MIN_BACKLOG_BYTES
-        )
+        self.backlogs = Backlogs(memory)
         self.has_memory_for: Callable[..., bool] = lambda *_: True
         """See `ResponseMemory.has_memory_for`."""
         self.queues: dict[ReadKind, LargeReadQueue] = {
             SHORT_READ: LargeReadQueue(self),
             LONG_READ: LargeReadQueue(self),
         }
-        self.buffers.is_large_read_waiting = lambda: any(each.is_waiting_for_memory for each in self.queues.values())
+        self.buffers.are_calls_waiting = self._are_calls_waiting
+
+    def _are_calls_waiting(self) -> bool:
+        return self.backlogs.is_full or any(queue.is_waiting_for_memory for queue in self.queues.values())
 
     @property
     def total_bytes(self) -> int:
         """The memory of all responses and watch events."""
-        return self.buffers.total_bytes + sum([queue.responses.total_bytes for queue in self.queues.values()])
+        large_bytes = sum([queue.responses.total_bytes for queue in self.queues.values()])
+        return self.buffers.total_bytes + self.backlogs.total_bytes + large_bytes
 
     def send(self, call: Rpc, result: Any) -> None:
         """Complete a call with the result of a procedure. A write's response may be large without having waited."""
@@ -288,14 +277,4 @@ class LargeReads:
         ):
             long_reads.send(LargeRead(long_reads, None, call.exchange, None), call, message)
         else:
-            self.send_at_once(call, message.SerializeToString())
-
-    def send_at_once(self, call: Rpc, message: bytes) -> None:
-        """Complete a call with a whole response, which is part of its connection's backlog until it has been sent."""
-        call.finish(message)
-        exchange = call.exchange
-        # An exchange drops its callbacks when it closes.
-        if exchange.on_close is not ignore:
-            size_bytes = len(message) + REQUEST_OVERHEAD_BYTES
-            self.backlogs.add(exchange.connection, size_bytes)
-            exchange.on_close = partial(self.backlogs.add, exchange.connection, -size_bytes)
+            self.backlogs.send(call, message.SerializeToString())

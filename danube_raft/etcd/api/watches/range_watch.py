@@ -19,6 +19,7 @@ watch starts in the past, another mark follows as soon as it has caught up with 
 from __future__ import annotations
 
 import asyncio
+import math
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Hashable
@@ -99,7 +100,7 @@ class WatchOwner(Protocol):
     watches_by_id: dict[int, RangeWatch]
     compacted_ids: set[int]
     watches_awaiting_credit: set[RangeWatch]
-    paused_watches: OrderedDict[RangeWatch, None]
+    paused_watches: OrderedDict[RangeWatch, float]
     has_unread_responses: bool
 
     def send(self, revision: int | None = None, **fields: Any) -> None: ...
@@ -108,8 +109,8 @@ class WatchOwner(Protocol):
     def remove(self, watch: RangeWatch) -> None: ...
     def keep_only_id(self, watch: RangeWatch) -> None: ...
     def close_to_force_login(self, text: str) -> None: ...
-    def must_pause(self) -> bool: ...
-    def add_paused_watch(self, watch: RangeWatch) -> None: ...
+    def must_pause(self, event_bytes: float) -> bool: ...
+    def add_paused_watch(self, watch: RangeWatch, event_bytes: float) -> None: ...
     def restart_paused_watch(self) -> None: ...
 
 
@@ -314,23 +315,35 @@ class RangeWatch:
         frame = None if reply[REPLY_STATUS] else read_watch_frame(reply[REPLY_RESULT:])
         events = self._unsent_events or (frame.events if isinstance(frame, EventsFrame) else ())
         stream = self._stream
-        if events and (stream.has_unread_responses or stream.buffers.is_full) and stream.must_pause():
-            self._pause(event_revision(events[0]))
-        elif isinstance(frame, EventsFrame):
+        if events and (stream.has_unread_responses or stream.buffers.is_full):
+            # The size matters only in a full share, and takes a pass over the events.
+            event_bytes = self._measure_events(frame) if stream.buffers.is_full else 0
+            if stream.must_pause(event_bytes):
+                self._pause(event_revision(events[0]), event_bytes)
+                return
+
+        if isinstance(frame, EventsFrame):
             self._on_events(frame)
         elif frame is None:
             self._cancel_or_restart(reply)
         else:
             self._on_progress_frame(frame, reply[REPLY_REVISION])
 
-    def _pause(self, first_unsent_revision: int) -> None:
+    def _measure_events(self, frame: object) -> float:
+        """The size of what a frame lets this watch send. A revision that spans frames may have any size."""
+        if self._large_revision is not None:
+            return math.inf
+        new_events = frame.events if isinstance(frame, EventsFrame) else ()
+        return encoding.max_flow_control_bytes([*self._unsent_events, *new_events])
+
+    def _pause(self, first_unsent_revision: int, event_bytes: float) -> None:
         """Close the watch at the node until the call restarts it."""
         self._next_revision = first_unsent_revision
         self._paused_revision = first_unsent_revision
         self._drop_unsent_events()
         self._send_one_way(WatchCancelOp(watch=self.node_watch_id))
         self._unregister()
-        self._stream.add_paused_watch(self)
+        self._stream.add_paused_watch(self, event_bytes)
 
     def _drop_unsent_events(self) -> None:
         self._unsent_events = []

@@ -56,8 +56,9 @@ class WatchStream:
         """Only the id of a compacted watch is kept, because the node does not count the watch's memory."""
         self.watches_awaiting_credit: set[RangeWatch] = set()
         """The watches whose events the client has not read yet."""
-        self.paused_watches: OrderedDict[RangeWatch, None] = OrderedDict()
-        """The first restarts when the client has read all responses, when another has started, and periodically."""
+        self.paused_watches: OrderedDict[RangeWatch, float] = OrderedDict()
+        """With the size of the events that each has dropped. The first restarts when the client has read all
+        responses, when another has started, and periodically."""
         self.has_unread_responses = False
         """Whether responses are queued because the client has not read them."""
         self._can_client_resume = GO_CLIENT_HEADER in call.exchange.headers.fields
@@ -215,15 +216,15 @@ class WatchStream:
             self.restart_paused_watch()
         self._progress_notifier.notify_if_due()
 
-    def must_pause(self) -> bool:
+    def must_pause(self, event_bytes: float) -> bool:
         """Whether the client is too far behind for more events, or the port has no room for them."""
-        if self.buffers.is_full:
+        if not self.buffers.has_room_for_events(event_bytes):
             return True
         return self.has_unread_responses and not self.buffers.has_credit(self.call.exchange.connection_unsent_bytes)
 
-    def add_paused_watch(self, watch: RangeWatch) -> None:
+    def add_paused_watch(self, watch: RangeWatch, event_bytes: float) -> None:
         """Keep a watch until there is room for its events."""
-        self.paused_watches[watch] = None
+        self.paused_watches[watch] = event_bytes
         self._schedule_restart()
 
     def _schedule_restart(self) -> None:
@@ -237,7 +238,7 @@ class WatchStream:
 
     def restart_paused_watch(self) -> None:
         """Restart one watch, if the client has room. Restarting all would fetch frames only to drop them again."""
-        if self.paused_watches and not self.must_pause():
+        if self.paused_watches and not self.must_pause(next(iter(self.paused_watches.values()))):
             watch, _ = self.paused_watches.popitem(last=False)
             watch.start()
 
