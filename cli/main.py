@@ -90,7 +90,8 @@ for _command in (
     kv.get, kv.ls, kv.put, kv.delete, kv.cas, kv.next_id, txn.txn, watch.watch, lock.lock, lock.elect, import_,
     export.export, history.history, restore, ui.ui, doctor.doctor, top.top, digest.digest, bench, compact.compact,
 ):  # fmt: skip
-    app.command(_command.__name__.strip("_").replace("_", "-"))(_command)
+    _command_class = lock.LockCommand if _command in (lock.lock, lock.elect) else None
+    app.command(_command.__name__.strip("_").replace("_", "-"), cls=_command_class)(_command)
 for _module in (lease, members, node, cluster, quota, snapshot, key, user, role):
     app.add_typer(_module.app, cls=SuggestingGroup)
 app.add_typer(role.auth_app, cls=SuggestingGroup)

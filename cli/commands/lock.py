@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
 from ..exit_codes import FAILED, NOT_FOUND
 from ..options import (
@@ -54,6 +55,28 @@ ShowHolderOption = Annotated[
 ForceReleaseOption = Annotated[
     bool, option_without_env(None, "Forcibly release the lock from its current holder and exit.", "--break")
 ]
+
+
+class LockCommand(TyperCommand):
+    """Accepts options only before COMMAND. Typer would take them from anywhere, and so out of the job's arguments."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Raise a usage error if a word of COMMAND starts with a dash, unless `--` precedes COMMAND."""
+        options: list[Any] = [parameter for parameter in self.params if parameter.param_type_name == "option"]
+        flags_with_value = {flag for option in options if not option.is_flag for flag in option.opts}
+        argument_count = 0  # NAME, and then the words of COMMAND
+        words = iter(args)
+        for word in words:
+            if word == "-" or not word.startswith("-"):
+                argument_count += 1
+            elif argument_count > 1 and not ctx.resilient_parsing:
+                flag = word.partition("=")[0]
+                ctx.fail(f"{flag} follows COMMAND: write `{ctx.info_name} NAME [OPTIONS] -- COMMAND [ARGUMENTS]`")
+            elif word == "--":
+                break
+            elif word in flags_with_value:
+                next(words, None)
+        return super().parse_args(ctx, args)
 
 
 @with_settings(timeout=REQUEST_TIMEOUT)

@@ -227,3 +227,23 @@ def test_lease_grant_accepts_id_and_lease_show_lists_keys(run_live):
     result = run_live("lease", "grant", "50s", "--id", lease)
     assert (result.code, "LeaseExists" in result.err) == (1, True)
     assert run_live("lease", "revoke", lease).out == "1\n"
+
+
+@pytest.mark.parametrize("command", ["lock", "elect"])
+@pytest.mark.parametrize("words", ["--timeout 600 -o json web", "web --ttl=5s", "-h", "--force", "web -- file"])
+def test_option_after_the_job_asks_for_a_separator(run_fake, tmp_path, command, words):
+    result = run_fake(command, "/lock/options", "--wait", "1s", "touch", str(tmp_path / "ran"), *words.split())
+    assert (result.code, result.out, (tmp_path / "ran").exists()) == (2, "", False)
+    assert f"write `{command} NAME [OPTIONS] -- COMMAND" in result.err
+
+
+@pytest.mark.parametrize(
+    ("words", "output"),
+    [
+        ("lock /lock/words -- echo a --timeout 600 -o json -- -h", "a --timeout 600 -o json -- -h"),
+        ("lock --ttl 9s -- /lock/words echo a --ttl 1", "a --ttl 1"),
+        ("elect --ttl 9s /lock/words --value -b1 --wait=9s echo a -", "a -"),
+    ],
+)
+def test_job_receives_all_its_arguments(run_live, spawn_cli, words, output):
+    assert spawn_cli(*words.split()).communicate(timeout=TIMEOUT_S) == (f"{output}\n", "")
