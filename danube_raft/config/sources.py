@@ -63,7 +63,7 @@ def load(
                 file_settings = FileSettings({}, {}) if path is None else read_config_file(path)
 
         overrides, source_by_setting = _read_overrides(flags or {})
-        _check_variables(overrides, source_by_setting, found)
+        _check_empty_variables(overrides, source_by_setting, found)
         if file_settings is None:
             # The file could not be read, and may specify any setting.
             found.doubtful_settings |= setting_descriptions().keys() - overrides.keys()
@@ -75,6 +75,7 @@ def load(
 
         raw_values = {**(base_values or {}), **file_settings.values, **overrides}
         specified = {**(defaults or {}), **_parse_values(raw_values, source_by_setting, found)}
+        _check_misspelled_variables(overrides, specified, found)
         if file_settings.broker is not None:
             addresses = _derive_from_broker(file_settings.broker, specified, found)
             source_by_setting |= dict.fromkeys(addresses.keys() - specified.keys(), f"derived from {path}")
@@ -110,11 +111,19 @@ def _read_overrides(flags: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str,
     return raw_values, source_by_setting
 
 
-def _check_variables(overrides: Mapping[str, Any], origins: Mapping[str, str], problems: Problems) -> None:
-    """Reject the variables with which a node would silently run without a setting that was meant for it."""
+def _check_misspelled_variables(overrides: Mapping[str, Any], specified: Mapping[str, Any], problems: Problems) -> None:
+    """Reject the variables with which a node would silently run without a value that was meant for it.
+
+    A deployment may pass a variable of its own on, to a flag or through a template to the file.
+    """
     for variable, name in variables.find_unknown_variables(os.environ).items():
         if name is not None and name in setting_descriptions() and name not in overrides:
-            problems.add(variables.describe_misspelling(variable, name), name)
+            intended_value = _parse_values({name: os.environ[variable]}, {}, Problems()).get(name)
+            if name not in specified or specified[name] != intended_value:
+                problems.add(variables.describe_misspelling(variable, name), name)
+
+
+def _check_empty_variables(overrides: Mapping[str, Any], origins: Mapping[str, str], problems: Problems) -> None:
     for name, consequence in _CONSEQUENCE_OF_EMPTY_SETTING.items():
         if name in origins and not overrides[name].strip():
             problems.add(f"{origins[name]} is empty, which {consequence}: specify a value, or unset it", name)

@@ -1,7 +1,8 @@
 """Maps `DANUBE_RAFT_*` environment variables to settings, and detects misspelled variables.
 
 Every setting has an environment variable, as does almost every command-line option. Other software uses the prefix too,
-so an unknown variable is an error only if it is close to a name on which the reader depends.
+so an unknown variable is an error only if it misspells a name on which the reader depends: it has a typo, or another
+usual ending (`CLUSTER_KEY_PATH`). A variable that adds a word of its own (`CONFIG_HASH`) names something else.
 
 Kubernetes and Docker inject variables for each service or link whose name starts with `danube-raft`:
 https://kubernetes.io/docs/concepts/services-networking/service/#environment-variables. They never count as misspelled,
@@ -21,8 +22,25 @@ PREFIX = "DANUBE_RAFT_"
 
 MIN_TYPO_SIMILARITY = 0.8
 """Minimum similarity (0 to 1) to a known name at which an unknown variable counts as misspelled."""
-MIN_PART_SIMILARITY = 0.7
-"""The minimum if one name contains the other, as with `DANUBE_RAFT_CERT_FILE` or `DANUBE_RAFT_DATA_DIRECTORY`."""
+
+_SYNONYMS_BY_ENDING = {
+    "_file": ("", "_path", "_file_path", "_file_name", "_location"),
+    "_dir": ("_path", "_dir_path", "_directory", "_folder"),
+    "_nodes": ("s", "_addrs", "_addresses", "_hosts", "_list", "_node_list", "_peers", "_servers", "_urls"),
+    "_listen": ("_listen_addr", "_listen_address", "_listen_url", "_listen_urls"),
+    "_advertise": ("_advertise_addr", "_advertise_address", "_advertise_url", "_advertise_urls"),
+    "_bytes": ("",),
+    "config": ("config_file", "config_path", "config_file_path", "config_yaml", "configuration"),
+    "endpoints": (
+        "endpoint_list",
+        "endpoints_list",
+        "endpoint_url",
+        "endpoint_urls",
+        "endpoints_url",
+        "endpoints_urls",
+    ),
+}
+"""Other usual ways to write the end of a name."""
 
 CLI_VARIABLES = frozenset(
     """
@@ -83,15 +101,25 @@ def find_unknown_variables(environment: Mapping[str, str]) -> dict[str, str | No
 
 
 def _list_known_names() -> list[str]:
-    return [*setting_descriptions(), *map(str.lower, CLI_VARIABLES)]
+    return [*sorted(map(str.lower, CLI_VARIABLES)), *setting_descriptions()]
+
+
+def _list_spellings(name: str) -> list[str]:
+    """Return the ways to write a known name, without underscores. `PREFIX` already ends with `RAFT_`."""
+    spellings = [name, name.removeprefix("raft_")]
+    for ending, synonyms in _SYNONYMS_BY_ENDING.items():
+        if name.endswith(ending):
+            spellings += [name.removesuffix(ending) + synonym for synonym in synonyms]
+    return [spelling.replace("_", "") for spelling in spellings]
 
 
 def _find_intended_name(name: str) -> str | None:
     known_names = _list_known_names()
-    if intended_name := closest_name(name, known_names, MIN_TYPO_SIMILARITY):
-        return intended_name
-    overlapping_names = [known for known in known_names if known in name or name in known]
-    return closest_name(name, overlapping_names, MIN_PART_SIMILARITY) if overlapping_names else None
+    for known_name in known_names:
+        if name.replace("_", "") in _list_spellings(known_name):
+            return known_name
+    candidates = [known_name for known_name in known_names if known_name.count("_") >= name.count("_")]
+    return closest_name(name, candidates, MIN_TYPO_SIMILARITY) if candidates else None
 
 
 def describe_misspelling(variable: str, intended_name: str) -> str:

@@ -79,13 +79,22 @@ def test_misspelled_key_file_variable_never_selects_the_default_key(run_fake, mo
     assert run_fake("get", "/a", "--key-file", "").code == 3
 
 
-@pytest.mark.parametrize(("name", "value"), [("CONFIG", ""), ("CONFIG_FILE", "node.yaml"), ("CONFG", "node.yaml")])
+@pytest.mark.parametrize(
+    ("name", "value"), [("CONFIG", ""), ("CONFIG_FILE", "a"), ("CONFIG_PATH", "a"), ("CONFG", "a")]
+)
 def test_empty_or_misspelled_config_variable_starts_no_node(run, tmp_path, monkeypatch, started_configs, name, value):
     monkeypatch.setenv(f"DANUBE_RAFT_{name}", value)
     assert (run("node", "start").code, started_configs) == (2, [])
     (tmp_path / "node.yaml").write_text("log_level: debug")
     run("node", "start", "--config", str(tmp_path / "node.yaml"))
     assert started_configs[0].log_level == "debug"
+
+
+@pytest.mark.parametrize("name", ["CONFIG_HASH", "CONFIG_SHA", "CONFIG_MAP", "CONFIG_DIR", "CONFIG_ID"])
+def test_variable_that_adds_a_word_does_not_stop_a_node(run, monkeypatch, started_configs, name):
+    monkeypatch.setenv(f"DANUBE_RAFT_{name}", "9f2c")
+    run("node", "start")
+    assert len(started_configs) == 1
 
 
 def test_cli_option_env_variables_cause_no_unknown_variable_warning():

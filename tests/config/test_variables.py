@@ -34,7 +34,15 @@ SERVICE_VARIABLES = {
         ("DANUBE_RAFT_SEED_NODE", "SEED_NODES"),
         ("DANUBE_RAFT_SEEDNODES", "SEED_NODES"),
         ("DANUBE_RAFT_SEED-NODES", "SEED_NODES"),
+        ("DANUBE_RAFT_SEEDS", "SEED_NODES"),
+        ("DANUBE_RAFT_SEED_HOSTS", "SEED_NODES"),
         ("danube_raft_data_directory", "DATA_DIR"),
+        ("DANUBE_RAFT_DATA_PATH", "DATA_DIR"),
+        ("DANUBE_RAFT_CLUSTER_KEY_PATH", "CLUSTER_KEY_FILE"),
+        ("DANUBE_RAFT_CLUSTER_KEY_FILE_PATH", "CLUSTER_KEY_FILE"),
+        ("DANUBE_RAFT_BACKUP_RECIPIENTS_PATH", "BACKUP_RECIPIENTS_FILE"),
+        ("DANUBE_RAFT_CLIENT_LISTEN_ADDRESS", "CLIENT_LISTEN"),
+        ("DANUBE_RAFT_HEART_BEAT_MS", "HEARTBEAT_MS"),
         ("DANUBE_RAFT_CLUSTER_KEY", "CLUSTER_KEY_FILE"),
         ("DANUBE_RAFT_CLUSTER_KEYFILE", "CLUSTER_KEY_FILE"),
         ("DANUBE_RAFT_BACKUP_RECIPIENT_FILE", "BACKUP_RECIPIENTS_FILE"),
@@ -63,7 +71,8 @@ def test_every_setting_with_one_typo_is_detected():
 @pytest.mark.parametrize(
     "name",
     [*("ENDPOINT", "KEYFILE", "ADMIN_KEY_FILE", "IMAGE", "TAG", "HOME", "HOST", "PORT", "URL", "USER", "PASSWORD"),
-     *("NAME", "CLUSTER", "CLUSTER_SIZE", "REPLICAS", "HEALTH_PORT", "CLIENT_PORT", "BACKUP_BUCKET", "TEST_TABLE")],
+     *("NAME", "CLUSTER", "CLUSTER_SIZE", "REPLICAS", "HEALTH_PORT", "CLIENT_PORT", "BACKUP_BUCKET", "TEST_TABLE"),
+     *("DATA_DIR_SIZE", "SEED_NODES_COUNT", "CLUSTER_KEY_FILE_HASH", "CLUSTER_KEY_HASH", "BACKUP_FILE", "SEED")],
 )  # fmt: skip
 def test_variable_of_a_client_or_a_script_does_not_stop_a_node(monkeypatch, name):
     monkeypatch.setenv(f"DANUBE_RAFT_{name}", "1")
@@ -74,6 +83,15 @@ def test_similar_variable_beside_the_right_one_does_not_stop_a_node(monkeypatch)
     monkeypatch.setenv("DANUBE_RAFT_LOG_LEVL", "error")
     monkeypatch.setenv("DANUBE_RAFT_LOG_LEVEL", "debug")
     assert load().log_level == "debug"
+
+
+def test_variable_that_a_template_wrote_to_the_file_is_accepted(monkeypatch, tmp_path):
+    (tmp_path / "node.yaml").write_text("seed_nodes: [a:1, b:1]")
+    monkeypatch.setenv("DANUBE_RAFT_SEEDS", "a:1,b:1")
+    assert load(tmp_path / "node.yaml").seed_nodes == ("a:1", "b:1")
+    monkeypatch.setenv("DANUBE_RAFT_SEEDS", "c:1,d:1")
+    with pytest.raises(ConfigInvalid, match="rename it to DANUBE_RAFT_SEED_NODES"):
+        load(tmp_path / "node.yaml")
 
 
 def test_variables_of_the_chart_the_examples_and_the_scripts_stop_no_node():
@@ -104,7 +122,9 @@ def test_known_environment_variables_cause_no_warning():
     assert unknown_variable_warnings({f"DANUBE_RAFT_{name.upper()}": "1" for name in known_names}) == []
 
 
-@pytest.mark.parametrize("service", ["", "_HEADLESS", "_CLIENT", "_READY", "_ETCD", "_HEALTH", "_BACKUP", "_0"])
+@pytest.mark.parametrize(
+    "service", ["", "_HEADLESS", "_CLIENT", "_READY", "_ETCD", "_HEALTH", "_BACKUP", "_SEEDS", "_0"]
+)
 def test_kubernetes_service_variables_are_ignored(service, monkeypatch):
     variables = {f"DANUBE_RAFT{service}_{name}": value for name, value in SERVICE_VARIABLES.items()}
     assert unknown_variable_warnings(variables) == []
