@@ -153,8 +153,10 @@ def _setting_line_numbers(file: Path, root_node: Any, duplicates: dict[str, str]
 
         line_number = key.start_mark.line + 1
         if root_node.id != "mapping" or key.id != "scalar":
+            from danube_raft.config.yaml_syntax import quote_lines  # noqa: PLC0415 -- imports yaml
+
             raise ConfigInvalid(
-                f"configuration file {file} must contain lines of the form `setting: value`, unlike line {line_number}"
+                f"configuration file {file} has no setting in line {line_number}{quote_lines(key.start_mark)}"
             )
 
         name = normalize_setting_name(key.value)

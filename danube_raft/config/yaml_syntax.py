@@ -3,8 +3,8 @@
 PyYAML rejects most tabs. As in the YAML specification and in etcd, a tab may stand for a space anywhere except in
 indentation. A tab inside a value is part of the value.
 
-An explanation names the positions that the parser has marked. It never quotes the file, because the line may contain a
-password.
+An explanation names the positions that the parser has marked. It quotes only lines that start with a setting of the
+node, because the files of etcd and of Danube's brokers also contain passwords.
 
 Importing PyYAML is slow, so import this module only to read a file.
 """
@@ -16,6 +16,11 @@ from collections.abc import Callable
 from typing import Any
 
 import yaml
+
+from danube_raft.config.settings import setting_descriptions
+
+MAX_QUOTED_CHARACTERS = 32
+"""Enough for a name and what follows it, but not for a cluster key or an S3 secret that was pasted as the value."""
 
 _INDENTATION_PATTERN = re.compile(r"(?:\A|(?<=[\r\n\x85\u2028\u2029]))[ \t]+(?=[^ \t#\r\n\x85\u2028\u2029])")
 """A line that is blank or has only a comment has no indentation."""
@@ -73,8 +78,24 @@ def explain_error(error: Exception) -> str:
         return "a value does not match its tag or has an invalid escape sequence"
     if not isinstance(error, yaml.MarkedYAMLError):
         return " ".join(str(error).split())
-    return ", ".join(
+    explanation = ", ".join(
         _QUOTED_TEXT_PATTERN.sub("", text) + (f" (line {mark.line + 1}, column {mark.column + 1})" if mark else "")
         for text, mark in ((error.context, error.context_mark), (error.problem, error.problem_mark))
         if text
     )
+    return explanation + quote_lines(error.problem_mark)
+
+
+def quote_lines(mark: Any) -> str:
+    """Return the end of a message: the marked line, the line before it, and how a setting is written.
+
+    The parser often stops one line after the mistake. Blank lines and comments do not count.
+    """
+    lines = mark.buffer.removesuffix("\0").splitlines()[: mark.line + 1]
+    content_lines = [(number, line) for number, line in enumerate(lines, 1) if line.partition("#")[0].strip()]
+    text = ""
+    for number, line in content_lines[-2:]:
+        if line.lstrip().lower().replace("-", "_").startswith(tuple(setting_descriptions())):
+            ellipsis = "..." if len(line) > MAX_QUOTED_CHARACTERS else ""
+            text += f"; line {number} is {line[:MAX_QUOTED_CHARACTERS]!r}{ellipsis}"
+    return f"{text}; write each line as `setting: value`, with an ordinary space after the colon"

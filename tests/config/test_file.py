@@ -135,7 +135,7 @@ def test_explicit_setting_overrides_yaml_merge_key(tmp_path):
         ),
         ("log_format: text\nlog_level:debug\n", "simple key (line 2, column 1), could not find expected ':'"),
         ("log_format: text\nlog_level:\u00a0debug\n", "simple key (line 2, column 1), could not find expected ':'"),
-        ("\nlog_level=debug\n", "must contain lines of the form `setting: value`, unlike line 2"),
+        ("\nlog_level=debug\n", "has no setting in line 2; line 2 is 'log_level=debug'; write each line"),
         ("“log_level”: debug\n", "unknown setting '“log_level”' in line 1"),
         ("raft_listen: *:7650\n", "while scanning an alias (line 1, column 14)"),
         ('data_dir: "C:\\data"\n', "found unknown escape character (line 1, column 15)"),
@@ -149,6 +149,23 @@ def test_explicit_setting_overrides_yaml_merge_key(tmp_path):
 )  # fmt: skip
 def test_syntax_error_names_line_and_cause(tmp_path, content, message):
     assert message in load_error(tmp_path, content)
+
+
+@pytest.mark.parametrize("mistake", ["data_dir:/srv/x", "data_dir:\u00a0/srv/x", "data_dir = /srv/x", "Data-Dir /x"])
+@pytest.mark.parametrize("before", ["", "# a\n", "join: no\n"])
+@pytest.mark.parametrize("after", ["", "\nlog_level: info\n", "\r\n\r\n# b\r\nlog_level: info\r\njoin: no"])
+def test_syntax_error_shows_the_line_and_the_right_form(tmp_path, before, mistake, after):
+    message = load_error(tmp_path, before + mistake + after)
+    assert f"line {2 if before else 1} is {mistake!r}" in message
+    assert message.endswith("`setting: value`, with an ordinary space after the colon")
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["secret_key:s3cr3t", "s3cr3t", "cluster_key_file:danube-cluster:s3cr3t", f"backup_dir:s3://{'A' * 20}:s3cr3t@b"],
+)
+def test_syntax_error_shows_no_secret(tmp_path, line):
+    assert "s3cr" not in load_error(tmp_path, f"{line}\nlog_level: info\n")
 
 
 @pytest.mark.parametrize(

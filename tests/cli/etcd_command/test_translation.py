@@ -425,7 +425,7 @@ def test_bad_config_file_error_names_the_cause(tmp_path, content, message):
         ("discovery-password: !!bool hunter2", "does not match its tag"),
     ],
 )
-def test_yaml_error_does_not_quote_the_file(tmp_path, line, cause):
+def test_yaml_error_does_not_quote_a_password(tmp_path, line, cause):
     with pytest.raises(ConfigInvalid, match=cause) as raised:
         config_of_file(tmp_path, f"name: a\n{line}\ndata-dir: d\n")
     assert "hunter2" not in raised.value.message
