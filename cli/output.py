@@ -125,6 +125,15 @@ def print_line(text: str) -> None:
     sys.stdout.flush()
 
 
+def suggest_prefix(key: str | bytes, *, is_prefix: bool = False) -> str:
+    """Return the end of a message about a KEY that was probably meant to match more keys, or an empty string."""
+    if key[-1:] in ("*", b"*"):
+        return "; * is not a wildcard: for all keys that start with the text before it, omit it and use --prefix"
+    if key[-1:] in ("/", b"/") and not is_prefix:
+        return "; for all keys that start with it, use --prefix"
+    return ""
+
+
 def warn(text: str) -> None:
     """Print a warning as one line on stderr."""
     print(f"warning: {escape_controls(text)}", file=sys.stderr, flush=True)

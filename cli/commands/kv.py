@@ -7,7 +7,8 @@ A VALUE that is valid JSON is stored as JSON, with sorted keys and no whitespace
     put k '{"b":1,"a":2}'    {"a":2,"b":1}    an object
     put k '"5"'              "5"              a string that would be a number without its quotes
     put k '{b:1}'            rejected         text that starts with { [ or " must be valid JSON
-    put k 1.10               rejected         readers would get 1.1, but a version or a hash was probably meant
+    put k 1.10               rejected         readers would lose a digit, and a version was probably meant
+    put k 77950e8            rejected         no program prints a number like this, and a hash was probably meant
 
 A number outside the range of a double (1e999) is also rejected, because the user meant neither infinity nor a string.
 `--text` stores any VALUE as a string, and `--raw` stores its bytes unchanged. `-` reads the value from stdin, which
@@ -23,6 +24,7 @@ import json
 import os
 import sys
 from contextlib import nullcontext
+from decimal import Decimal
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -73,6 +75,7 @@ from ..output import (
     show_json,
     show_records,
     show_result,
+    suggest_prefix,
     value_to_json,
     warn,
 )
@@ -92,7 +95,7 @@ BYTE_ORDER_MARK = "\ufeff"
 VALUE_HELP = (
     "JSON, or plain text to store as a JSON string. A value that starts with "
     '{ [ or " must be valid JSON. `-` reads stdin. If a value starts with a dash, put `--` before KEY. '
-    "A number that readers would print differently, such as 1.10 or 77950e8, is rejected: use --text for a string."
+    "A number is not stored if readers would get other digits, as with 1.10 or 77950e8: use --text for a string."
 )
 EMPTY_STDIN_MESSAGE = "stdin is empty: check the command before the pipe. For an empty value, pass '' instead of -"
 KeepLeaseOption = Annotated[
@@ -118,12 +121,13 @@ class _QuotedText(bytes):
     """A JSON string whose quotes the user has not typed."""
 
 
-def encode_value_argument(text: str) -> bytes:
-    """Convert a VALUE argument to the bytes to store. Raises typer.BadParameter."""
+def encode_value_argument(text: str, *, is_stored: bool = True) -> bytes:
+    """Convert a VALUE argument to the bytes to store, or only to compare with. Raises typer.BadParameter."""
     text = _read_text_argument(text)
     try:
         value = parse_user_json(text)
-        _reject_accidental_number(value)
+        if is_stored:
+            _reject_accidental_number(value)
         return encode_json(value)
     except (json.JSONDecodeError, NonFiniteNumberError) as error:
         if text.lstrip().startswith(("{", "[", '"')):
@@ -141,9 +145,18 @@ def encode_value_argument(text: str) -> bytes:
         ) from None
 
 
+def _keeps_its_digits(text: str) -> bool:
+    """Whether a JSON reader gets the digits of this number, in plain or in scientific notation."""
+    number = Decimal(repr(json.loads(text)))
+    mantissa, has_exponent, _ = text.lower().partition("e")
+    if has_exponent:
+        return mantissa == f"{number:e}".partition("e")[0]
+    return text in (f"{number:f}", f"{number:f}.0")
+
+
 def _reject_accidental_number(value: Any) -> None:
-    """Reject a bare number that a JSON reader would print differently. Inside an object or a list, it is deliberate."""
-    if isinstance(value, NumberLiteral):
+    """Reject a bare number whose digits a JSON reader would change. Inside an object or a list, it is deliberate."""
+    if isinstance(value, NumberLiteral) and not _keeps_its_digits(value.text):
         number = json.loads(value.text)
         raise typer.BadParameter(
             f"VALUE {value.text} would be read as the number {number}: for a string, write '\"{value.text}\"' or use "
@@ -203,13 +216,13 @@ def _read_raw_argument(argument: str) -> bytes:
     return data
 
 
-def _encode_value(argument: str, *, raw: bool, text: bool) -> bytes:
+def _encode_value(argument: str, *, raw: bool, text: bool, is_stored: bool = True) -> bytes:
     _reject_raw_with_text(raw, text)
     if raw:
         return _read_raw_argument(argument)
     if text:
         return _QuotedText(encode_json(_read_text_argument(argument, allow_nul=True)))
-    return encode_value_argument(argument)
+    return encode_value_argument(argument, is_stored=is_stored)
 
 
 def _holds_raw_value(record: Record | None) -> bool:
@@ -276,8 +289,7 @@ def get(
             return
         record = store.get(key, revision=revision, consistency=level)
     if record is None:
-        hint = "; for all keys that start with it, use --prefix" if key[-1:] in ("/", b"/") else ""
-        fail(f"key {key!r} does not exist{hint}", NOT_FOUND)
+        fail(f"key {key!r} does not exist{suggest_prefix(key)}", NOT_FOUND)
 
     if raw:
         sys.stdout.buffer.write(record.raw or b"")
@@ -423,13 +435,16 @@ def delete(
         raise typer.BadParameter("--in-steps needs --prefix")
     with settings.store() as store:
         if dry_run:
-            _preview_delete(store, key, prefix, in_steps, settings.format())
-            return
-        removed_count = _delete_prefix(store, key, in_steps) if prefix else store.delete(key)
-    show_result(settings.format(), {"removed": removed_count}, str(removed_count))
+            removed_count = _preview_delete(store, key, prefix, in_steps, settings.format())
+        else:
+            removed_count = _delete_prefix(store, key, in_steps) if prefix else store.delete(key)
+            show_result(settings.format(), {"removed": removed_count}, str(removed_count))
+    if not removed_count and (hint := suggest_prefix(key, is_prefix=prefix)):
+        warn(f"no key matches {format_key(key)}{hint}")
 
 
-def _preview_delete(store: MetadataStore, key: str, is_prefix: bool, in_steps: bool, output_format: Format) -> None:
+def _preview_delete(store: MetadataStore, key: str, is_prefix: bool, in_steps: bool, output_format: Format) -> int:
+    """Print the keys that the delete would remove, and return their number."""
     from danube_raft.client.transaction import Key, Prefix
     from danube_raft.config.settings import Config
     from danube_raft.wire.client import validate_before_sending
@@ -455,6 +470,7 @@ def _preview_delete(store: MetadataStore, key: str, is_prefix: bool, in_steps: b
     default_limit = Config().delete_max_keys
     if len(keys) > default_limit and not in_steps:
         warn(f"the delete needs --in-steps, unless the nodes have a higher delete_max_keys than {default_limit:,}")
+    return len(keys)
 
 
 def _delete_prefix(store: MetadataStore, prefix: str, in_steps: bool) -> int:
@@ -510,22 +526,20 @@ def cas(
         raise typer.BadParameter("only one of EXPECTED and NEW can come from stdin")
 
     ttl_ms = None if ttl is None else parse_duration_ms("--ttl", ttl)
-    encoded_values = [_encode_value(value, raw=raw, text=text) for value in values]
     expected: Any
     if absent:
         expected = None
     elif revision is not None:
         expected = Revision(revision)
     else:
-        expected = encoded_values[0]
+        expected = _encode_value(values[0], raw=raw, text=text, is_stored=False)
+    data = _encode_value(values[-1], raw=raw, text=text)
 
     with settings.store(raw=raw) as store:
         if revision is not None:
-            _reject_quoting_raw_value(store, key, encoded_values[-1])
+            _reject_quoting_raw_value(store, key, data)
         lease_id = 0 if lease is None else resolve_lease_id(store, lease)
-        result = store.compare_and_swap(
-            key, expected, encoded_values[-1], ttl_ms=ttl_ms, lease=lease_id, keep_lease=keep_lease
-        )
+        result = store.compare_and_swap(key, expected, data, ttl_ms=ttl_ms, lease=lease_id, keep_lease=keep_lease)
 
     _show_cas_result(key, result, settings.format())
     if not result.swapped:

@@ -25,7 +25,18 @@ from ..options import (
     parse_text_argument,
     with_settings,
 )
-from ..output import Format, escape_controls, fail, format_key, key_to_json, print_line, show, show_fields
+from ..output import (
+    Format,
+    escape_controls,
+    fail,
+    format_key,
+    key_to_json,
+    print_line,
+    show,
+    show_fields,
+    suggest_prefix,
+    warn,
+)
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
@@ -167,6 +178,8 @@ def grant(
     with open_admin_store(settings, role=role) as store:
         store.grant_permission(role, access.value, key, end, prefix=prefix)
     print_line(f"granted {access.value} access to role {escape_controls(role)}")
+    if end is None and (hint := suggest_prefix(key, is_prefix=prefix)):
+        warn(f"the permission covers only the {'prefix' if prefix else 'key'} {format_key(key)}{hint}")
 
 
 @app.command()

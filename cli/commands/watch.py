@@ -31,7 +31,16 @@ from ..options import (
     parse_duration_ms,
     with_settings,
 )
-from ..output import Format, compact_json, event_to_json, format_key, format_value, print_line, show_json
+from ..output import (
+    Format,
+    compact_json,
+    event_to_json,
+    format_key,
+    format_value,
+    print_line,
+    show_json,
+    suggest_prefix,
+)
 
 if TYPE_CHECKING:
     from danube_raft.client.record import Event
@@ -98,8 +107,8 @@ def watch(
     )
 
     output_format = settings.format()
-    if not prefix and key.endswith(("/", "*")):
-        print(f"watching only the key {key}; for all keys that start with it, use --prefix", file=sys.stderr)
+    if hint := suggest_prefix(key, is_prefix=prefix):
+        print(f"watching only the {'prefix' if prefix else 'key'} {format_key(key)}{hint}", file=sys.stderr)
     if command is None and output_format is Format.TABLE:
         _print_row("EVENT", "REVISION", "KEY", "VALUE")
 

@@ -2,7 +2,9 @@
 
 import io
 import json
+import random
 import sys
+from decimal import Decimal
 
 import pytest
 import typer
@@ -17,6 +19,8 @@ from danube_raft_cli.output import compact_json, format_value, value_to_json
     [
         ("1.10", "1.1"),
         ("77950e8", "7795000000000.0"),
+        ("1234e56", "1.234e+59"),
+        ("0.000010", "1e-05"),
         ("1E5", "100000.0"),
         ("1e-400", "0.0"),
         ("-0", "0"),
@@ -40,6 +44,24 @@ def test_json_number_text_is_stored_and_printed_unchanged(argument):
     assert data == argument.encode()
     assert format_value(data) == compact_json(value_to_json(data)) == argument
     assert JSON.decode(data) == json.loads(argument)
+
+
+def test_every_double_is_a_number_in_each_usual_notation():
+    rng = random.Random(0)
+    for _ in range(2_000):
+        number = float(f"{rng.randrange(-(10**17), 10**17) // 10 ** rng.randrange(17)}e{rng.randrange(-40, 40)}")
+        go_notation = repr(number).replace("e-0", "e-")
+        for text in (repr(number), f"{Decimal(repr(number)):f}", go_notation, go_notation.replace("+", "")):
+            assert encode_value_argument(text) == text.encode()
+
+
+@pytest.mark.parametrize("stored", ["0.00001", "1e-7", "1.10", "1.0E10", "0.1000000000000000055"])
+def test_cas_accepts_the_number_that_get_prints(run_live, stored):
+    run_live("put", "/number", stored, "--raw")
+    printed = run_live("get", "/number").out.strip()
+    assert run_live("cas", "/number", printed, "1.10").code == 2
+    assert run_live("cas", "/number", printed, "0.00002") == (0, "swapped\n", "")
+    assert run_live("get", "/number").out == "0.00002\n"
 
 
 @pytest.mark.parametrize(

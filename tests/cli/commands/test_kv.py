@@ -72,7 +72,8 @@ def test_cas_accepts_get_output_as_expected_value(run_fake, node):
     "command", ["put /k VALUE", "cas /k VALUE new", "cas /k old VALUE", "elect /e --value VALUE -- true"]
 )
 def test_accidental_number_and_empty_stdin_send_nothing(run_fake, node, monkeypatch, command):
-    assert_usage_error(run_fake(*command.replace("VALUE", "1.10").split()), "for the number, write 1.1")
+    if command != "cas /k VALUE new":  # EXPECTED is not stored
+        assert_usage_error(run_fake(*command.replace("VALUE", "1.10").split()), "for the number, write 1.1")
     set_stdin(monkeypatch, b"")
     assert_usage_error(run_fake(*command.replace("VALUE", "-").split()), "stdin is empty")
     assert not node.requests
@@ -215,6 +216,20 @@ def test_missing_key_exits_with_code_3(run_fake):
     assert (
         run_fake("get", "/k/").err == "error: key '/k/' does not exist; for all keys that start with it, use --prefix\n"
     )
+
+
+@pytest.mark.parametrize("words", ["/jobs/*", "/jobs/", "/jobs/* --prefix", "/jobs/* --dry-run", "/jobs/\udcff*"])
+def test_delete_of_a_pattern_suggests_prefix(run_live, words):
+    run_live("put", "/jobs/1", "1")
+    result = run_live("delete", *words.split(), "-o", "json")
+    assert (result.code, result.json["removed"], result.err.endswith("use --prefix\n")) == (0, 0, True)
+    assert ("* is not a wildcard" in result.err) == ("*" in words)
+
+
+def test_delete_of_what_was_meant_prints_no_hint(run_live):
+    run_live("put", "/stars/*", "1")
+    assert run_live("delete", "/stars/*") == (0, "1\n", "")
+    assert run_live("delete", "/stars/", "--prefix") == run_live("delete", "/stars/1") == (0, "0\n", "")
 
 
 def test_get_prefix_lists_all_pages_in_order(run_fake):

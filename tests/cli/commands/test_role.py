@@ -98,6 +98,14 @@ def test_role_list_shows_permissions_in_grant_syntax(run_checked):
     run_checked("role", "remove", NAME, code=3)
 
 
+def test_role_grant_of_a_pattern_suggests_prefix(run_checked):
+    run_checked("role", "add", "r")
+    for keys in ("/jobs/*", "/jobs/", "/jobs/* --prefix"):
+        assert run_checked("role", "grant", "r", "read", *keys.split()).err.endswith("use --prefix\n")
+    for keys in ("/jobs", "/jobs/ --prefix", "/jobs/ /k", "/jobs/ --from-key"):
+        assert run_checked("role", "grant", "r", "read", *keys.split()).err == ""
+
+
 def test_auth_enable_requires_root_user(run_checked, endpoint):
     async def add_root():
         async with AsyncMetadataStore(endpoint) as store:
