@@ -37,9 +37,15 @@ def find_objection(store: MetadataStore, statuses: Sequence[NodeStatus], node: s
     if "members" not in status:
         raise PermissionDenied("--can-stop requires the access key of an admin")
 
-    node_ids = _select_node_ids(status["members"], node)
+    try:
+        # A node that is joining has a leader before its log names all members, so only the leader's list is complete.
+        members = store.members()
+    except (Rejected, Uncertain) as error:
+        return f"cannot list the members: {error.message}"
+
+    node_ids = _select_node_ids(members, node)
     if not node_ids <= set(status.get("stoppable_node_ids", ())):
-        return describe_unsafe_stop(status)
+        return describe_unsafe_stop({**status, "members": members})
     try:
         return _test_replication(store, node_ids)
     except (Rejected, Uncertain) as error:

@@ -75,3 +75,15 @@ def test_node_of_a_full_cluster_can_stop(tmp_path):
                 with pytest.raises(LeaseNotFound):
                     store.lease_time_to_live(1)
             assert max(member["match_index"] or 0 for member in store.members()) >= old_index + 20
+
+
+def test_status_of_a_joining_node_means_no_instead_of_an_error(tmp_path):
+    with RealCluster(tmp_path) as cluster:
+        leader = cluster.await_leader()
+        status = cluster.await_status(leader)
+        with leader.store() as store:
+            # The log of a joining node names no member at first, and then only the earliest members.
+            for known_members in ([], status["members"][:1]):
+                joining_status = status | {"members": known_members, "healthy_voter_ids": [], "stoppable_node_ids": []}
+                for node in ("any", *(member["raft_addr"] for member in status["members"])):
+                    assert "no healthy quorum would remain" in find_objection(store, [joining_status], node)
