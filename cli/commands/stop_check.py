@@ -45,7 +45,9 @@ def find_objection(store: MetadataStore, statuses: Sequence[NodeStatus], node: s
 
     node_ids = _select_node_ids(members, node)
     if not node_ids <= set(status.get("stoppable_node_ids", ())):
-        return describe_unsafe_stop({**status, "members": members})
+        status = status.copy()
+        status["members"] = members
+        return describe_unsafe_stop(status)
     try:
         return _test_replication(store, node_ids)
     except (Rejected, Uncertain) as error:
