@@ -153,8 +153,8 @@ class _Verifier:
             # only if it exists.
             should_check = identity is not None or exists(self._data_dir.path / "founding.json")
             if should_check and (record := self._data_dir.read_bootstrap_record()):
-                detail = f"agreed to bootstrap cluster {record.cluster_id} with node {record.initialiser}"
-                self._report_ok("founding", detail)
+                partner = "" if record.is_complete else f" with node {record.initialiser}"
+                self._report_ok("founding", f"agreed to bootstrap cluster {record.cluster_id}{partner}")
 
     def _check_snapshots(self) -> None:
         directory = self._data_dir.path / SNAPSHOTS_DIR

@@ -185,12 +185,15 @@ class Configuration(NamedTuple):
         return tuple([member.node_id for member in self.members if member.kind == VOTER])
 
 
+NO_INITIALISER = 0
+
+
 class BootstrapRecord(NamedTuple):
     """A node's promise to join this cluster and no other.
 
-    `configuration` (packed) is the configuration known at that time; only the initialiser writes it to the log.
-    `wall_ms` is the initialiser's wall clock, which no decision depends on. A node that joins a running cluster becomes
-    a voter unless `learner` is set.
+    `configuration` (packed) is the configuration known at that time. It becomes the first log entry on the initialiser,
+    or on every member that has a complete record. `wall_ms` is the initialiser's wall clock, which no decision depends
+    on. A node that joins a running cluster becomes a voter unless `learner` is set.
     """
 
     cluster_id: int
@@ -198,6 +201,11 @@ class BootstrapRecord(NamedTuple):
     configuration: bytes
     wall_ms: int
     learner: bool = False
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether this is the final plan of a cluster that starts empty (`node/bootstrap/handler.py`)."""
+        return self.initialiser == NO_INITIALISER
 
 
 def pack_configuration(configuration: Configuration) -> bytes:

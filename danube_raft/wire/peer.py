@@ -313,9 +313,9 @@ class NodeInfo(NamedTuple):
     """Reply to GetNodeInfo: the node's identity, addresses and seeds, and whether it belongs to a cluster.
 
     Until the node belongs to a cluster, `cluster_id` is the cluster that it has promised to join and `leader_id` is
-    that cluster's initialiser; both are 0 if it has made no promise. `initialised` means that its log has the first
-    entry. `configuration` is its latest committed configuration (packed), and `configuration_index` is the index of
-    that entry.
+    that cluster's initialiser; both are 0 if it has made no promise. `initialised` means that it has the first entry,
+    in its log or as a complete plan. `configuration` is its latest committed configuration (packed), and
+    `configuration_index` is the index of that entry.
     """
 
     node_id: int
@@ -347,6 +347,11 @@ class NodeInfo(NamedTuple):
     """Whether the node is restored and has not served yet. `leader_id` is then the node that it wants to serve."""
 
     @property
+    def has_joined(self) -> bool:
+        """Whether the sender is past its bootstrap phase. It then sends a configuration, even if that is empty."""
+        return bool(self.configuration)
+
+    @property
     def is_too_old(self) -> bool:
         """Whether the sender's release is older than any that may share a cluster with this one."""
         return self.feature_level == TOO_OLD
@@ -355,7 +360,8 @@ class NodeInfo(NamedTuple):
 class PrepareInit(NamedTuple):
     """Request a promise to join this cluster with this configuration (packed) and no other.
 
-    The sender is the initialiser of the cluster. `wall_ms` is its wall clock, which no decision depends on.
+    The header names the cluster's initialiser as the sender, even if another member sends the request in its place.
+    `wall_ms` is the initialiser's wall clock, which no decision depends on.
     """
 
     cluster_id: int

@@ -3,6 +3,7 @@ point.
 """
 
 import json
+import shutil
 import signal
 import socket
 import threading
@@ -71,7 +72,8 @@ def test_three_nodes_wait_for_each_other_and_bootstrap(tmp_path):
         assert records[0] == records[1] == records[2]
         identities = [read_json(node, "identity.json") for node in nodes]
         assert {identity["cluster_id"] for identity in identities} == {records[0]["cluster_id"]}
-        assert records[0]["initialiser"] == min(identity["node_id"] for identity in identities)
+        initialiser = min(nodes, key=lambda node: read_json(node, "identity.json")["node_id"])
+        assert [node for node in nodes if node.count_in_log(r"bootstrapping cluster \d+ with")] == [initialiser]
         # With other seeds, the identity on disk still applies.
         assert node_1.stop()[0] == 0
         node_1.environment["DANUBE_RAFT_SEED_NODES"] = f"127.0.0.1:1,{node_1.raft_endpoint}"
@@ -103,6 +105,22 @@ def test_node_killed_during_bootstrap_restarts_and_joins(tmp_path):
         for node in nodes:
             await_serving(node)
         assert read_json(nodes[0], "identity.json")["node_id"] == identity["node_id"]
+        assert len({read_json(node, "identity.json")["cluster_id"] for node in nodes}) == 1
+
+
+def test_cluster_starts_without_its_initialiser_which_returns_empty(tmp_path):
+    with seeded_nodes(tmp_path) as nodes:
+        for node in nodes:
+            node.spawn()
+        until(lambda: any(node.count_in_log("joined cluster") for node in nodes), "a node that has joined")
+        (initialiser,) = (node for node in nodes if node.count_in_log(r"bootstrapping cluster \d+ with"))
+        initialiser.kill_all()
+        for node in set(nodes) - {initialiser}:
+            await_log(node, "is the leader in term")
+
+        shutil.rmtree(initialiser.data_dir)
+        initialiser.spawn()
+        until(lambda: any(node.count_in_log("in place of node") for node in nodes), "the replacement")
         assert len({read_json(node, "identity.json")["cluster_id"] for node in nodes}) == 1
 
 

@@ -36,12 +36,13 @@ class UndecidedNode:
     def __init__(self, host):
         self.host, self.config, self.node_id = host, host.config, host.node_id
         self.now = host.world.now
-        self.handler = RestoredBootstrap(
-            host.config, host.data_dir, host.world.random.randrange, lambda: 1, (), self._read_seed_port
-        )
+        self.handler = self._create_handler(host.config, host.data_dir, host.world.random.randrange, lambda: 1)
         self.handlers = {"bootstrap": self.handler}
         self.to_peers, self.queries, self.peer_replies, self._queue = [], [], [], []
         self._related_addresses = set()
+
+    def _create_handler(self, *arguments):
+        return RestoredBootstrap(*arguments, (), self._read_seed_port)
 
     def queue_peer_message(self, item):
         self._queue.append((PEERS, item))
@@ -61,6 +62,8 @@ class UndecidedNode:
         return SeedPort.DOWN if world.has_refusals and is_down else SeedPort.UNKNOWN
 
     def step(self, _name):
+        if not self.host.is_responding:  # it was stopped during another host's part of this step
+            return False
         queue, self._queue = self._queue, []
         try:
             for edge, item in queue:
@@ -121,10 +124,13 @@ class RestoredHost:
         self.configuration = Configuration((member,), **defaults | origin)
         self.origin_tag = compute_origin_tag(self.configuration.source_cluster_id, self.configuration.backup_id)
         self.data_dir = MemoryDataDir(self.node_id, self._reach_crash_point)
+        self._fill_data_dir()
+        world.listen_addresses[self.node_id] = self.address
+
+    def _fill_data_dir(self):
         packed_configuration = pack_configuration(self.configuration)
         self.data_dir.save_bootstrap_record(BootstrapRecord(self.own_cluster_id, self.node_id, packed_configuration, 1))
         self.data_dir.join_cluster(self.own_cluster_id)
-        world.listen_addresses[self.node_id] = self.address
 
     @property
     def cluster_id(self):
@@ -196,7 +202,10 @@ class RestoreWorld(SteppedCluster):
         self._hosts_by_id = {}
 
     def restore(self, *arguments, **origin):
-        self.hosts.append(host := RestoredHost(self, *arguments, **origin))
+        return self.add(RestoredHost(self, *arguments, **origin))
+
+    def add(self, host):
+        self.hosts.append(host)
         self._hosts_by_id[host.node_id] = host
         return host
 

@@ -341,6 +341,10 @@ class ConversionBootstrap(Bootstrap):
             self._warnings.add(text)
             log.warning("%s", text)
 
+    def _complete_plan(self, record: BootstrapRecord) -> None:
+        """Join under the initialiser. With a complete record, members without its data could start an empty cluster."""
+        self._join_cluster(record)
+
     def _advance_plan(self, participants: list[Participant], now: int) -> list[str]:
         """As the source, compare the databases, convert this node's, and then request the agreements."""
         # The plan lists learners as voters, because only the first snapshot determines a member's kind.
@@ -401,8 +405,7 @@ class ConversionBootstrap(Bootstrap):
 
     def _discard_bootstrap_record(self) -> None:
         self._staging_dir.discard_bootstrap_record()
-        self._record = None
-        self._members = ()
+        self._release_agreement()
 
     def _join_converted_cluster(self, running_nodes: list[peer.NodeInfo], now: int) -> list[str]:
         """Join a cluster that already runs, if that cannot discard newer data of etcd.

@@ -2,32 +2,36 @@
 
 Each node requests the identity of its seeds. Once all of them have replied recently, have the same seed list and are
 not bound to a cluster, the node with the lowest ID becomes the initialiser. It creates a plan (`BootstrapRecord`): a
-new cluster ID and a configuration with all nodes. Each node agrees to join that cluster and no other. When all have
-agreed, the initialiser joins the cluster. The others join once it is running.
+new cluster ID and a configuration with all nodes. Each member then takes three durable steps:
 
-Invariant: of two clusters with a common member, at most one is ever completed (joined by its initialiser).
+    agreed    It will join that cluster and no other.
+    complete  It has learned that all members have agreed. The plan is final, and needs its initialiser no longer.
+    joined    It has learned that a majority is complete. It starts, and writes the plan as the first log entry.
 
-- An agreement is durable before any other node learns of it. The initialiser's own agreement is durable before it sends
-  the first PrepareInit.
-- An initialiser abandons a plan (for a new one, or in favor of a lower node ID) only before it has joined, and does so
-  durably. It never returns to that plan, because cluster IDs are random and only a plan's initialiser requests
-  agreements for it.
+Invariant: of the plans for one seed list, at most one is ever joined by a majority of its members. Once any node has
+joined, every majority includes a complete member, from which the others learn, so it starts the cluster on its own.
+
+- A step is durable before any other node learns of it. A complete member agrees to no other plan.
+- An initialiser abandons a plan (for a new one, or in favor of a lower node ID) only before it is complete, and does
+  so durably. It never returns to that plan, because cluster IDs are random.
 - A member is therefore released from its agreement only when the initialiser itself reports that it is not bound to
-  that cluster, in reply to a request sent after the agreement. Such an initialiser can never complete the cluster.
-  While the initialiser is unreachable or lost, the agreement holds.
+  that cluster, in reply to a request sent after the agreement. While the initialiser is silent, the agreement holds.
+- A member is *lost* if another node responds at its address. A lost initialiser may have been complete, and its volume
+  may return, so the others never replace its plan. They collect the agreements in its place, if they are a majority.
+- Only a plan of two members is dropped when one is lost, because it has no majority without the other.
 
 If a seed belongs to a running cluster, no new cluster is bootstrapped. This node joins the running cluster immediately
 if a member has its address (meaning that this node has lost its disk), if an admin has reserved its address, if it was
 started with `join`, or if the leader invites it. Otherwise it waits and logs the command that adds it. With a cluster
 key, `join` has no effect: an admin must add the node. Without `may_bootstrap`, a node creates and agrees to no plan.
 
-`seeds.py` tracks the seeds' replies. Consensus writes the first log entry.
+`seeds.py` tracks the seeds' replies.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from danube_raft.config import MAX_SEEDS, Config, are_member_addresses, is_same_address
@@ -40,13 +44,22 @@ from danube_raft.node.handler import PEERS, FromPeer, Handler, SendFailed, ToPee
 from danube_raft.storage.data_dir import MAX_BOOTSTRAP_RECORD_BYTES, NODE_ID_LIMIT, DataDir
 from danube_raft.wire import peer
 from danube_raft.wire.codec import Malformed
-from danube_raft.wire.entry import LEARNER, VOTER, BootstrapRecord, EtcdMember, Member, unpack_configuration
+from danube_raft.wire.entry import (
+    LEARNER,
+    NO_INITIALISER,
+    VOTER,
+    BootstrapRecord,
+    EtcdMember,
+    Member,
+    unpack_configuration,
+)
 
 PREPARE_INIT_RETRY_MS = 200
 LOG_INTERVAL_MS = 5_000
 BACKOFF_LOG_INTERVAL_MS = 10_000
 LOG_REPEATS_BEFORE_BACKOFF = 12
 """How many times a reason is logged every `LOG_INTERVAL_MS`; from then on, every `BACKOFF_LOG_INTERVAL_MS`."""
+_UNBIND_HINT = "empty this node's data directory, which is bound to that cluster, and restart this node"
 
 log = logging.getLogger("danube_raft.forming")
 
@@ -120,7 +133,7 @@ class Bootstrap(Handler):
             if now >= seed.next_request_at:
                 self._nonce += 1
                 seed.record_request(self._nonce, now)
-                self._send(seed.edge, 0, peer.GetNodeInfo(self._nonce))
+                self.outbox.append((seed.edge, ToPeer(self._build_header(0), peer.GetNodeInfo(self._nonce))))
         too_old = self._seeds.describe_too_old(now)
         wait_reasons = [too_old] if too_old else self._advance_bootstrap(now)
         if not self.done:
@@ -166,7 +179,7 @@ class Bootstrap(Handler):
             own_member.raft_addr,
             own_member.client_addr,
             self._seeds.addresses,
-            initialised=False,
+            initialised=record is not None and record.is_complete,
             leader_id=initialiser,
             nonce=nonce,
             key=own_member.key,
@@ -205,9 +218,11 @@ class Bootstrap(Handler):
         agreed_record = self._record
         if agreed_record is not None and agreed_record.cluster_id != record.cluster_id:
             return f"node {self._node_id} has already agreed to join cluster {agreed_record.cluster_id}"
-        leader = unpack_configuration(record.configuration).member(record.initialiser)
-        if len(record.configuration) > MAX_BOOTSTRAP_RECORD_BYTES or leader is None:
+        configuration = unpack_configuration(record.configuration)
+        if len(record.configuration) > MAX_BOOTSTRAP_RECORD_BYTES or configuration.member(record.initialiser) is None:
             return "the configuration is too large or does not include the leader"
+        if configuration.member(self._node_id) is not None:
+            return f"node {self._node_id} is already a member"
         return None
 
     def _validate_bootstrap_record(self, requested: BootstrapRecord) -> str | None:
@@ -248,19 +263,17 @@ class Bootstrap(Handler):
         if record.initialiser == self._node_id and requested.initialiser < self._node_id:
             # Of two competing plans, the lower node ID's wins. This node has not completed its own, and never will.
             return None
-        return (
-            f"node {self._node_id} has already agreed to join cluster {record.cluster_id}, "
-            f"which node {record.initialiser} is bootstrapping"
-        )
+        reason = f"node {self._node_id} has already agreed to join cluster {record.cluster_id}"
+        return reason if record.is_complete else f"{reason}, which node {record.initialiser} is bootstrapping"
 
     # ---------------------------------------------------------------- replies of seeds
 
     def _handle_node_info(self, info: peer.NodeInfo) -> None:
         record = self._record
-        if record is None or record.initialiser == self._node_id:
+        if record is None or record.is_complete or info.node_id == self._node_id:
             return
         if info.initialised and info.cluster_id == record.cluster_id:
-            self._join_cluster(record)
+            self._complete_plan(record)
         elif info.node_id == record.initialiser and info.cluster_id != record.cluster_id:
             # This reply postdates the agreement, because an agreement makes the replies to all earlier requests stale.
             log.info(
@@ -268,12 +281,11 @@ class Bootstrap(Handler):
                 info.node_id,
                 record.cluster_id,
             )
-            self._record = None
-            self._members = ()
+            self._release_agreement()
 
     def _handle_prepare_reply(self, node_id: int, reply: peer.PrepareInitReply) -> None:
         record = self._record
-        if record is None or record.initialiser != self._node_id or reply.cluster_id != record.cluster_id:
+        if record is None or reply.cluster_id != record.cluster_id:
             return
         if reply.promised:
             self._prepare_init_acked_ids.add(node_id)
@@ -291,7 +303,7 @@ class Bootstrap(Handler):
         if record is None:
             return self._await_seeds(now) if self._may_bootstrap else [self._describe_running_cluster_wait()]
         if record.initialiser != self._node_id:
-            return [self._describe_initialiser_wait(record, now)]
+            return self._advance_agreement(record, now)
         if self._seeds.contradicts_members(self._members):
             # A member was replaced or has a new address, so this plan cannot be completed.
             if not self._may_bootstrap:
@@ -300,6 +312,46 @@ class Bootstrap(Handler):
                 return obstacles
             self._create_bootstrap_record(now)
         return self._collect_prepare_init_acks(now)
+
+    def _advance_agreement(self, record: BootstrapRecord, now: int) -> list[str]:
+        """Take the next step of a plan that this node may not abandon. Returns what the node waits for."""
+        if record.is_complete and self._is_majority_complete(record):
+            self._join_cluster(record)
+            return []
+
+        lost_members = self._seeds.list_lost_members(self._members) if self._is_in_plan else []
+        is_initialiser_lost = any(member.node_id == record.initialiser for member in lost_members)
+        if not (record.is_complete or is_initialiser_lost):
+            return [self._describe_initialiser_wait(record, now)]
+
+        # The node at a lost member's address may belong to another cluster, or be meant for another seed list.
+        obstacles = self._seeds.obstacles(now) + self._describe_other_clusters(record, now)
+        if lost_members and len(self._members) == 2 and not obstacles:
+            log.info("dropping the plan for cluster %d, because its other member has lost its data", record.cluster_id)
+            self._release_agreement()
+            return self._advance_bootstrap(now)
+        if not self._is_majority(len(self._members) - len(lost_members)):
+            return [_describe_loss(lost_members)]
+        if record.is_complete:
+            return [f"waiting for a majority of the members to start cluster {record.cluster_id}", *obstacles]
+
+        wait_reasons = obstacles or self._collect_prepare_init_acks(now, lost_members)
+        if obstacles or self._rejection_reason_by_node:
+            wait_reasons.append(_describe_loss(lost_members))
+        return wait_reasons
+
+    @property
+    def _is_in_plan(self) -> bool:
+        """False if the record is that of a running cluster, because such a record never lists this node."""
+        return any(member.node_id == self._node_id for member in self._members)
+
+    def _is_majority(self, member_count: int) -> bool:
+        return 2 * member_count > len(self._members)
+
+    def _is_majority_complete(self, record: BootstrapRecord) -> bool:
+        replies = [info for info in self._seeds.last_replies() if info.cluster_id == record.cluster_id]
+        complete_ids = {self._node_id, *(info.node_id for info in replies if info.initialised)}
+        return any(info.has_joined for info in replies) or self._is_majority(len(complete_ids))
 
     def _join_running_cluster(self, running_nodes: list[peer.NodeInfo]) -> list[str]:
         """Join the cluster of the seeds, if this node may. Returns what it waits for."""
@@ -314,7 +366,7 @@ class Bootstrap(Handler):
             return [reason]
 
         if not newest_info.configuration_index:
-            return [f"waiting for {newest_info.raft_addr} (node {newest_info.node_id}) to elect a leader"]
+            return [_describe_leader_wait(newest_info)]
         configuration = unpack_configuration(newest_info.configuration)
         has_member_address = any(
             is_same_address(member.raft_addr, self._own_member.raft_addr) for member in configuration.members
@@ -328,8 +380,10 @@ class Bootstrap(Handler):
         reservations: tuple[EtcdMember, ...] = ()
         if reservation and not has_member_address:
             reservations = (EtcdMember(reservation.member_id),)
+        # A record that lists this node would pass for a plan, and become a first entry that no other node has.
+        other_members = tuple(member for member in configuration.members if member.node_id != self._node_id)
         packed_configuration = pack_bootstrap_configuration(
-            configuration.members, rows_with_several_urls(configuration), reservations, configuration.keep_only_origin()
+            other_members, rows_with_several_urls(configuration), reservations, configuration.keep_only_origin()
         )
         record = BootstrapRecord(
             newest_info.cluster_id, newest_info.node_id, packed_configuration, self._wall_clock_ms()
@@ -346,6 +400,8 @@ class Bootstrap(Handler):
         obstacles = self._seeds.obstacles(now)
         if obstacles:
             return obstacles
+        if joined_seed := next((info for info in self._seeds.last_replies() if info.has_joined), None):
+            return [_describe_leader_wait(joined_seed)]
         members = self._seeds.members()
         initialiser_ids = (info.leader_id or info.node_id for info in self._seeds.last_replies() if info.cluster_id)
         initialiser_id = next(initialiser_ids, members[0].node_id)
@@ -367,18 +423,18 @@ class Bootstrap(Handler):
         self._prepare_init_due_at = now
         log.info("bootstrapping cluster %d with %s", cluster_id, ", ".join(map(_describe_member, self._members)))
 
-    def _collect_prepare_init_acks(self, now: int) -> list[str]:
-        """Request the missing agreements. If all members have agreed, join the cluster."""
+    def _collect_prepare_init_acks(self, now: int, lost_members: Sequence[Member] = ()) -> list[str]:
+        """Request the missing agreements in the initialiser's name. If none is missing, complete the plan."""
         record = self._record
         assert record is not None
         pending_members = [
             member
             for member in self._members
-            if member != self._own_member and member.node_id not in self._prepare_init_acked_ids
+            if member.node_id not in (self._node_id, *self._prepare_init_acked_ids) and member not in lost_members
         ]
         if not pending_members:
-            self._join_cluster(record)
-            return []
+            self._complete_plan(record)
+            return [] if self.done else self._advance_bootstrap(now)
 
         if now >= self._prepare_init_due_at:
             self._prepare_init_due_at = now + PREPARE_INIT_RETRY_MS
@@ -386,8 +442,22 @@ class Bootstrap(Handler):
                 seed = self._seeds.find_by_node_id(member.node_id)
                 if seed is not None:
                     prepare_init = peer.PrepareInit(record.cluster_id, record.configuration, record.wall_ms)
-                    self._send(seed.edge, member.node_id, prepare_init)
+                    header = self._build_header(member.node_id)._replace(sender=record.initialiser)
+                    self.outbox.append((seed.edge, ToPeer(header, prepare_init)))
         return [self._describe_pending_member(member, now) for member in pending_members]
+
+    def _complete_plan(self, record: BootstrapRecord) -> None:
+        """Record that the cluster is final. An invited node has no plan, and joins at once."""
+        if not self._is_in_plan:
+            self._join_cluster(record)
+            return
+        self._persist_bootstrap_record(record._replace(initialiser=NO_INITIALISER))
+        log.info("the plan for cluster %d is complete", record.cluster_id)
+
+    def _release_agreement(self) -> None:
+        """The record stays on disk until another replaces it, so a restart repeats the decision."""
+        self._record = None
+        self._members = ()
 
     def _persist_bootstrap_record(self, record: BootstrapRecord) -> None:
         self._data_dir.save_bootstrap_record(record)
@@ -407,9 +477,6 @@ class Bootstrap(Handler):
         log.info(
             "joined cluster %d with members %s", record.cluster_id, ", ".join(map(_describe_member, self._members))
         )
-
-    def _send(self, edge: str, receiver: int, message: peer.Message) -> None:
-        self.outbox.append((edge, ToPeer(self._build_header(receiver), message)))
 
     def _build_header(self, receiver: int) -> peer.Header:
         return peer.Header(cluster_id=0, sender=self._node_id, receiver=receiver, term=0, boot_epoch=0)
@@ -463,14 +530,16 @@ class Bootstrap(Handler):
         reason = f"waiting for {_describe_member(member)} to bootstrap the cluster"
         if seed is not None and seed.has_recent_reply(now):
             return reason
-        responder = self._seeds.find_reply_from(member.raft_addr)
-        if responder is not None and responder.node_id != member.node_id:
-            return (
-                f"{reason}; node {responder.node_id} now responds at that address. "
-                f"If the data of node {member.node_id} is lost, empty this node's data directory, "
-                "which is bound to that cluster, and restart this node"
-            )
-        return f"{reason}; it is not responding"
+        if not self._is_in_plan:
+            return f"{reason}; it is not responding. If that cluster is gone, {_UNBIND_HINT}"
+        return f"{reason}; it is not responding. Start it, with an empty data directory if its data is lost"
+
+    def _describe_other_clusters(self, record: BootstrapRecord, now: int) -> list[str]:
+        return [
+            f"{info.raft_addr} belongs to another cluster ({info.cluster_id})"
+            for info in self._seeds.running_nodes(now)
+            if info.cluster_id != record.cluster_id
+        ]
 
     def _log_wait_reason(self, reason: str, now: int) -> None:
         if reason != self.wait_reason:
@@ -483,6 +552,17 @@ class Bootstrap(Handler):
         interval_ms = BACKOFF_LOG_INTERVAL_MS if is_backing_off else LOG_INTERVAL_MS
         self._next_log_at = now + interval_ms
         log.info("%s", reason)
+
+
+def _describe_leader_wait(info: peer.NodeInfo) -> str:
+    return f"waiting for {info.raft_addr} (node {info.node_id}) to elect a leader; its log shows what is missing"
+
+
+def _describe_loss(lost_members: list[Member]) -> str:
+    return (
+        f"the data of {' and '.join(map(_describe_member, lost_members))} is lost or not mounted, because another node "
+        f"responds there. If the data does not return and this wait continues, {_UNBIND_HINT}"
+    )
 
 
 def _describe_member(member: Member) -> str:

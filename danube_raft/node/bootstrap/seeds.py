@@ -143,7 +143,7 @@ class Seeds:
         return [seed.info for seed in self.others if seed.info is not None]
 
     def running_nodes(self, now: int) -> list[NodeInfo]:
-        """Return the recent replies from seeds that belong to a running cluster."""
+        """Return the recent replies from seeds that belong to a running cluster, or have a complete plan."""
         return [seed.info for seed in self.others if seed.info and seed.info.initialised and seed.has_recent_reply(now)]
 
     def describe_too_old(self, now: int) -> str:
@@ -163,6 +163,11 @@ class Seeds:
             if seed.info and (is_same_address(address, seed.address) or is_same_address(address, seed.info.raft_addr)):
                 return seed.info
         return None
+
+    def list_lost_members(self, members: tuple[Member, ...]) -> list[Member]:
+        """Return the members that respond at no seed, and at whose address another node has last responded."""
+        present_ids = {member.node_id for member in self.members()}
+        return [each for each in members if each.node_id not in present_ids and self.find_reply_from(each.raft_addr)]
 
     def members(self) -> tuple[Member, ...]:
         """This node and all seeds that have replied, as voters in the order of their ids."""

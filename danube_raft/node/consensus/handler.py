@@ -361,7 +361,8 @@ class Consensus(Handler):
     def _bootstrap(self, core: Core, now: int) -> None:
         """Write the first entry to an empty log, if this node is responsible for that.
 
-        A node without seeds is a single-node cluster. With seeds, only the initialiser writes the first entry.
+        A node without seeds is a single-node cluster. With seeds, every member with a complete plan writes the same
+        entry. Any other record names the only node that may, because the cluster may start with that node's data.
         """
         boot = self._state.boot
         bootstrap_record = boot.bootstrap_record
@@ -373,8 +374,11 @@ class Consensus(Handler):
             rows = (own_row,) if own_row.has_attributes else ()
             configuration = Configuration((own_member,), etcd_members=rows)
             core.bootstrap(configuration, self._state.wall_clock_ms(), now)
-        elif bootstrap_record.initialiser == node_id:
-            core.bootstrap(unpack_configuration(bootstrap_record.configuration), bootstrap_record.wall_ms, now)
+        elif bootstrap_record.is_complete or bootstrap_record.initialiser == node_id:
+            configuration = unpack_configuration(bootstrap_record.configuration)
+            # An interrupted change of the node ID leaves the record of the previous ID.
+            if configuration.member(node_id) is not None:
+                core.bootstrap(configuration, bootstrap_record.wall_ms, now)
 
     # ---------------------------------------------------------------- kv-server
 

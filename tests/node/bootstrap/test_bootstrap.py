@@ -1,7 +1,7 @@
 """Bootstrapping from seeds in virtual time: every start order, crashes at every point, wiped and lost nodes.
 
 The simulated world checks the invariant on every write to a data directory: two completed clusters never share a
-member.
+member that still has its data. `tests/simulator/test_first_starts.py` continues until the cluster serves.
 """
 
 import contextlib
@@ -59,7 +59,7 @@ def test_nodes_started_together_bootstrap_one_cluster(size):
     start_all(world)
     assert await_single_cluster(world) == {host.node_id for host in world.hosts}
     bootstrap_record = world.hosts[0].data_dir.read_bootstrap_record()
-    assert bootstrap_record.initialiser == min(host.node_id for host in world.hosts)
+    assert world.initialiser_ids == {bootstrap_record.cluster_id: min(host.node_id for host in world.hosts)}
     assert all(host.data_dir.read_bootstrap_record() == bootstrap_record for host in world.hosts)
     members = unpack_configuration(bootstrap_record.configuration).members
     assert [member.node_id for member in members] == sorted(host.node_id for host in world.hosts)
@@ -291,20 +291,23 @@ def test_restarted_initialiser_resumes_its_bootstrap():
     assert host_1.waiting == "waiting for h3:1 (node 30) to respond"
     host_1.crash()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
-    assert host_2.waiting == "waiting for h1:1 (node 10) to bootstrap the cluster; it is not responding"
+    assert host_2.waiting == (
+        "waiting for h1:1 (node 10) to bootstrap the cluster; it is not responding. "
+        "Start it, with an empty data directory if its data is lost"
+    )
     host_1.start()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
     assert host_1.data_dir.read_bootstrap_record() == bootstrap_record
     world.cut_links = set()
     await_single_cluster(world)
-    assert host_1.data_dir.read_bootstrap_record() == bootstrap_record
+    assert host_1.cluster_id == bootstrap_record.cluster_id
 
 
 def test_member_down_during_bootstrap_joins_later():
     world = BootstrapWorld(10, node_ids=[10, 20, 30])
-    host_1, _, host_3 = world.hosts
+    host_3 = world.hosts[2]
     start_all(world)
-    assert world.run(lambda: bool(host_1.cluster_id), BOOTSTRAP_TIMEOUT_MS)
+    assert world.run(lambda: bool(world.completed_clusters), BOOTSTRAP_TIMEOUT_MS)
     assert not host_3.cluster_id
     host_3.crash()
     world.run_for(MINUTE_MS)
@@ -314,9 +317,8 @@ def test_member_down_during_bootstrap_joins_later():
 
 def test_member_joins_without_reaching_the_initialiser():
     world = BootstrapWorld(11, node_ids=[10, 20, 30])
-    host_1 = world.hosts[0]
     start_all(world)
-    assert world.run(lambda: bool(host_1.cluster_id), BOOTSTRAP_TIMEOUT_MS)
+    assert world.run(lambda: bool(world.completed_clusters), BOOTSTRAP_TIMEOUT_MS)
     world.cut_links = {("h3:1", "h1:1"), ("h1:1", "h3:1")}
     assert await_single_cluster(world) == {10, 20, 30}
 
@@ -338,7 +340,7 @@ def test_member_wiped_before_prepare_init_restarts_bootstrap():
     assert not world.completed_clusters
     host_3.start()
     assert await_single_cluster(world) == {10, 20, 25}
-    assert host_1.data_dir.read_bootstrap_record() != first
+    assert host_1.cluster_id != first.cluster_id
 
 
 def test_member_wiped_after_prepare_init_restarts_bootstrap():
@@ -358,8 +360,8 @@ def test_member_wiped_after_prepare_init_restarts_bootstrap():
     heal(world)
     assert await_single_cluster(world) == {5, 10, 20}
     bootstrap_record = host_1.data_dir.read_bootstrap_record()
-    assert bootstrap_record != first
-    assert bootstrap_record.initialiser == 10
+    assert bootstrap_record.cluster_id != first.cluster_id
+    assert world.initialiser_ids[bootstrap_record.cluster_id] == 10
 
 
 def test_restarted_initialiser_detects_replaced_member():
@@ -393,34 +395,76 @@ def test_initialiser_with_shorter_seed_list_omits_unlisted_nodes():
     assert "danube-raft members add h3:1" in host_3.waiting
 
 
-@pytest.mark.slow
-def test_losing_bootstrap_initialiser_blocks_members_until_they_are_wiped():
-    world = BootstrapWorld(14, node_ids=[10, 20, 30])
+def replace_disk(host, node_id):
+    host.crash()
+    host.wipe(node_id)
+    host.start()
+
+
+def test_members_complete_the_plan_of_a_lost_initialiser():
+    world = start_with_partition(14, partitioned_index=2)
     host_1, host_2, host_3 = world.hosts
-    start_all(world)
-    assert world.run(
-        lambda: (
-            host_2.data_dir.read_bootstrap_record() is not None and host_3.data_dir.read_bootstrap_record() is not None
-        ),
-        BOOTSTRAP_TIMEOUT_MS,
-    )
-    host_1.crash()
-    assert not host_1.cluster_id
-    host_1.wipe(40)
-    host_1.start()
-    world.run_for(MINUTE_MS)
+    plan = host_2.data_dir.read_bootstrap_record()
+    assert host_3.data_dir.read_bootstrap_record() is None
+    heal(world)
+    replace_disk(host_1, 5)
+    assert await_single_cluster(world) == {10, 20, 30}
+    assert host_1.cluster_id == plan.cluster_id
+
+
+def test_member_stays_bound_if_a_majority_is_lost():
+    """Those members may have served, and their volumes may only be unmounted."""
+    world = start_with_partition(14, partitioned_index=2)
+    host_1, host_2, host_3 = world.hosts
+    heal(world)
+    replace_disk(host_1, 40)
+    replace_disk(host_3, 60)
+    world.run_for(BOOTSTRAP_TIMEOUT_MS)
     assert not world.completed_clusters
-    for host in (host_2, host_3):
-        assert (
-            "waiting for h1:1 (node 10) to bootstrap the cluster; node 40 now responds at that address" in host.waiting
-        )
-        assert "empty this node's data directory" in host.waiting
-    assert host_1.waiting == "waiting for node 10 to bootstrap the cluster"
-    for host, node_id in ((host_2, 50), (host_3, 60)):
-        host.crash()
-        host.wipe(node_id)
-        host.start()
+    assert host_2.waiting.startswith("the data of h1:1 (node 10) and h3:1 (node 30) is lost or not mounted")
+    assert "empty this node's data directory" in host_2.waiting
+    replace_disk(host_2, 50)
     assert await_single_cluster(world) == {40, 50, 60}
+
+
+def test_plan_is_not_completed_beside_another_cluster():
+    world = start_with_partition(14, partitioned_index=2)
+    host_1, host_2, _ = world.hosts
+    heal(world)
+    host_1.crash()
+    host_1.wipe(40)
+    host_1.start(("h1:1",))
+    world.run_for(BOOTSTRAP_TIMEOUT_MS)
+    host_1.crash()
+    host_1.start(world.addresses)
+    world.run_for(BOOTSTRAP_TIMEOUT_MS)
+    assert list(world.completed_clusters) == [host_1.cluster_id]
+    assert f"h1:1 belongs to another cluster ({host_1.cluster_id})" in host_2.waiting
+
+
+@pytest.mark.parametrize("index", [0, 1])
+def test_plan_of_two_is_dropped_if_one_is_lost(index):
+    world = BootstrapWorld(14, 2, [10, 20])
+    start_all(world)
+    assert world.run(lambda: bool(world.completed_clusters), BOOTSTRAP_TIMEOUT_MS)
+    world.completed_clusters.clear()
+    replace_disk(world.hosts[index], 40)
+    assert await_single_cluster(world) == {40, world.hosts[1 - index].node_id}
+
+
+def test_member_without_its_agreement_joins_without_a_plan():
+    """Its record would otherwise become a first entry that differs from the cluster's."""
+    world = BootstrapWorld(15, node_ids=[10, 20, 30])
+    start_all(world)
+    await_single_cluster(world)
+    world.run_for(BOOTSTRAP_TIMEOUT_MS)
+    host_3 = world.hosts[2]
+    host_3.should_crash_at = lambda change: change == "after promise"
+    replace_disk(host_3, 30)
+    assert world.run(lambda: not host_3.up, BOOTSTRAP_TIMEOUT_MS)
+    host_3.start()
+    await_single_cluster(world)
+    assert not host_3.data_dir.read_bootstrap_record().is_complete
 
 
 def bind_to_own_plan(world, host, cluster_id):
@@ -442,8 +486,7 @@ def test_lowest_id_wins_among_racing_initialisers(seed):
         host.start()
     assert world.run(world.have_all_joined, 10 * MINUTE_MS)
     assert len({host.cluster_id for host in world.hosts}) == 1
-    bootstrap_record = world.hosts[0].data_dir.read_bootstrap_record()
-    assert bootstrap_record.initialiser == min(host.node_id for host in initialisers)
+    assert world.initialiser_ids[world.hosts[0].cluster_id] == min(host.node_id for host in initialisers)
 
 
 def test_wiped_member_rejoins_its_running_cluster():
@@ -643,6 +686,14 @@ def test_node_accepts_only_an_invitation_with_its_own_id(receiver, is_accepted):
     assert (data_dir.read_bootstrap_record() is not None) == is_accepted
 
 
+def test_node_rejects_invitation_that_lists_it():
+    node = start_bootstrap(data_dir := MemoryDataDir(10))
+    node.receive(
+        PEERS, FromPeer((b"x",), peer.Header(77, 20, 10, 0, 1), peer.Invite(77, VALID_CONFIGURATION, VOTER)), 1
+    )
+    assert data_dir.read_bootstrap_record() is None
+
+
 def test_stale_node_info_does_not_cancel_bootstrap_agreement():
     """The initialiser may have been bound to another cluster at that time, and to this one since."""
     node = Bootstrap(CONFIG, MemoryDataDir(10), random.Random(1).randrange, lambda: 5)
@@ -716,14 +767,14 @@ def test_node_waits_for_cluster_it_agreed_to_join_and_ignores_others():
     data_dir = MemoryDataDir(10)
     data_dir.save_bootstrap_record(BootstrapRecord(77, 20, VALID_CONFIGURATION, 1))
     node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
-    for step, (cluster_id, initialised, node_id) in enumerate([(66, True, 30), (77, False, 20), (77, False, 30)]):
+    for step, (cluster_id, initialised, node_id) in enumerate([(66, True, 30), (77, False, 20)]):
         deliver_node_info(
             node, take_query_nonce(node, 300 * step), cluster_id, initialised=initialised, node_id=node_id
         )
         assert not node.done
-        assert node.wait_reason.startswith("waiting for h2:1 (node 20) to bootstrap the cluster")
+        assert "h2:1 (node 20)" in node.wait_reason
         assert not send_prepare_init(node, 20, peer.PrepareInit(78, VALID_CONFIGURATION, 1)).promised
-    deliver_node_info(node, take_query_nonce(node, 900), 77, initialised=True, node_id=30)
+    deliver_node_info(node, take_query_nonce(node, 900), 77, initialised=True)
     assert node.done
     assert data_dir.read_identity().cluster_id == 77
 
@@ -750,6 +801,10 @@ def test_initialiser_ignores_prepare_acks_from_other_cluster_or_non_member():
     deliver_prepare_reply(20, False, bootstrap_record.cluster_id)
     assert (node.done, node.wait_reason) == (False, "waiting for h2:1 (node 20) to agree to join (not today)")
     deliver_prepare_reply(20, True, bootstrap_record.cluster_id)
+    assert data_dir.read_bootstrap_record().is_complete
+    assert not node.done, "a majority must be complete first"
+    node.outbox.clear()
+    deliver_node_info(node, take_query_nonce(node, 300), bootstrap_record.cluster_id, initialised=True)
     assert node.done
     assert data_dir.read_identity().cluster_id == bootstrap_record.cluster_id
 

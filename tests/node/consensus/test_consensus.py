@@ -232,12 +232,20 @@ def test_misaddressed_or_non_member_message_is_rejected(header):
 
 
 def test_only_initialiser_writes_first_entry():
+    """Its record is not complete, as after a conversion of etcd's data or a bootstrap by 0.12.0."""
     first, second = (SteppedConsensus(1, recovered=EMPTY_LOG), SteppedConsensus(2, recovered=EMPTY_LOG))
     (write, *_) = first.pop_sent(local.Write)
     assert [(entry.index, entry.payload) for entry in write.entries] == [(1, BOOTSTRAP_RECORD.configuration)]
     assert second.pop_sent(local.Write) == []
     second.advance(FIRST_LOG_DELAY_MS)
     assert second.pop_peer_messages(peer.RequestPreVote) == [], "a node without a configuration must not campaign"
+
+
+@pytest.mark.parametrize(("node_id", "is_written"), [(2, True), (4, False)], ids=["member", "new ID"])
+def test_member_of_complete_plan_writes_the_initialisers_entry(node_id, is_written):
+    nodes = SteppedConsensus(1, recovered=EMPTY_LOG), SteppedConsensus(node_id, recovered=EMPTY_LOG, initialiser=0)
+    expected, written = ([write.entries for write in node.pop_sent(local.Write)] for node in nodes)
+    assert written == (expected if is_written else [])
 
 
 def test_initial_member_with_empty_log_accepts_entries():

@@ -7,6 +7,7 @@ different node, which is harsher than real connections. A host that has joined r
 
 import heapq
 import random
+from collections import defaultdict
 from dataclasses import replace
 
 from danube_raft.config import Config
@@ -14,7 +15,7 @@ from danube_raft.node.boot import Identity, reply_to_prepare_init
 from danube_raft.node.bootstrap.handler import Bootstrap
 from danube_raft.node.handler import PEERS, FromPeer, SendFailed
 from danube_raft.wire import peer
-from danube_raft.wire.entry import unpack_configuration
+from danube_raft.wire.entry import Configuration, pack_configuration, unpack_configuration
 from tests.simulator.memory_data_dir import MemoryDataDir
 
 STARTUP_MS = 300
@@ -138,13 +139,13 @@ class Host:
                 )
 
     def _serve(self):
-        """Start the node's processes. The initialiser writes the first log entry, and the others replicate it."""
+        """Start the node's processes. A member of the plan writes the first log entry, and the others replicate it."""
         boot = self.boots
 
         def write_first_entry():
             if self.up and boot == self.boots:
                 bootstrap_record = self.data_dir.read_bootstrap_record()
-                if bootstrap_record.initialiser == self.node_id or self.world.is_cluster_running(self.cluster_id):
+                if bootstrap_record.is_complete or self.world.is_cluster_running(self.cluster_id):
                     self.initialised = True
                 else:
                     self.world.schedule(self.world.now + STARTUP_MS, write_first_entry)
@@ -156,9 +157,8 @@ class Host:
         reply: peer.Message
         if isinstance(item.message, peer.GetNodeInfo):
             bootstrap_record = self.data_dir.read_bootstrap_record()
-            configuration_fields = (
-                (bootstrap_record.configuration, 1) if self.initialised and bootstrap_record else (b"", 0)
-            )
+            empty_configuration = pack_configuration(Configuration())
+            configuration_fields = (bootstrap_record.configuration, 1) if self.initialised else (empty_configuration, 0)
             reply = peer.NodeInfo(
                 identity.node_id, identity.cluster_id, self.address, self.config.client_address, self.config.seed_nodes,
                 self.initialised, 0, item.message.nonce, *configuration_fields,
@@ -172,6 +172,8 @@ class Host:
         self.world.transmit(self.address, receiver.decode(), reply_edge.decode(), FromPeer((), header, reply))
 
     def _reach_crash_point(self, change):
+        if change == "after promise":
+            self.world.check_promise(self)
         if change == "after join":
             self.world.check_join(self)
         if self.should_crash_at(change):
@@ -189,6 +191,9 @@ class BootstrapWorld:
         self.delay_ms = (1, 3)
         self.cut_links = set()
         self.completed_clusters = {}
+        self.initialiser_ids = {}
+        """By cluster ID, like the following sets of node IDs."""
+        self._agreed_ids, self._complete_ids = defaultdict(set), defaultdict(set)
         self._events = []
         self._serial = 0
         addresses = tuple(f"h{n}:1" for n in range(1, size + 1))
@@ -239,17 +244,23 @@ class BootstrapWorld:
     def have_all_joined(self):
         return all(host.cluster_id for host in self.hosts)
 
-    def check_join(self, host):
-        """No two completed clusters share a member, and no node joins an incomplete cluster."""
-        bootstrap_record = host.data_dir.read_bootstrap_record()
-        members = set(unpack_configuration(bootstrap_record.configuration).voters)
-        if host.node_id not in members:
-            assert bootstrap_record.cluster_id in self.completed_clusters, "a node joined a cluster that does not run"
+    def check_promise(self, host):
+        """A plan is complete only if all members have agreed or are lost. Two such plans share only lost members."""
+        record = host.data_dir.read_bootstrap_record()
+        members = set(unpack_configuration(record.configuration).voters)
+        if not record.is_complete:
+            self.initialiser_ids.setdefault(record.cluster_id, record.initialiser)
+            self._agreed_ids[record.cluster_id].add(host.node_id)
             return
-        if bootstrap_record.initialiser == host.node_id:
-            for cluster_id, others in self.completed_clusters.items():
-                assert cluster_id == bootstrap_record.cluster_id or not members & others, "two clusters share a member"
-            for other in self.hosts:
-                assert other.node_id not in members or other.data_dir.read_bootstrap_record() == bootstrap_record
-            self.completed_clusters[bootstrap_record.cluster_id] = members
-        assert bootstrap_record.cluster_id in self.completed_clusters
+
+        remaining_ids = members & {other.node_id for other in self.hosts}
+        assert remaining_ids <= self._agreed_ids[record.cluster_id], "a plan is complete without a member's agreement"
+        for cluster_id, others in self.completed_clusters.items():
+            assert cluster_id == record.cluster_id or not remaining_ids & others, "two clusters share a member"
+        self.completed_clusters[record.cluster_id] = members
+        self._complete_ids[record.cluster_id].add(host.node_id)
+
+    def check_join(self, host):
+        """No node joins before a majority of the members is complete."""
+        complete_count = len(self._complete_ids[host.cluster_id])
+        assert 2 * complete_count > len(self.completed_clusters[host.cluster_id]), "a majority may miss the cluster"

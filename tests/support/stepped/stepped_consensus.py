@@ -79,6 +79,7 @@ class SteppedConsensus(SteppedHandler):
         keys=None,
         members=MEMBERS[:3],
         replaces=(),
+        initialiser=BOOTSTRAP_RECORD.initialiser,
     ):
         self.term = 1
         self._keys = {member.node_id: member.key for member in members}
@@ -90,7 +91,9 @@ class SteppedConsensus(SteppedHandler):
         config = replace(
             config or Config(), raft_listen=f"127.0.0.1:{port}", client_listen=f"127.0.0.1:{int(port) + 10}"
         )
-        bootstrap_record = BOOTSTRAP_RECORD._replace(configuration=pack_configuration(Configuration(members)))
+        bootstrap_record = BOOTSTRAP_RECORD._replace(
+            initialiser=initialiser, configuration=pack_configuration(Configuration(members))
+        )
         identity = Identity(node_id, CLUSTER, 4, self._keys.get(node_id, ""))
         boot = Boot(config, identity, bootstrap_record, 2, read_only, replaces, keys)
         super().__init__(Consensus(boot, random.Random(1), lambda: 5, Counter()), 10_000)

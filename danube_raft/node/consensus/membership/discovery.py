@@ -394,6 +394,9 @@ class Discovery(Collaborator):
             new_address = self._updated_address(core)
             if new_address and address in self._nodes.routes.list_addresses(new_address):
                 self._move_to(core, new_address, now)
+        if not (info.cluster_id or info.conversion_offer):
+            # An empty node cannot join before the first leader, which may need the member that it has displaced.
+            self._nodes.record_query_responder(info.node_id, address)
         if info.node_id == self._identity.node_id or not info.cluster_id:
             return
 

@@ -163,10 +163,17 @@ class KnownNodes(Collaborator):
         return "" if member is None else member.raft_addr
 
     def record_query_responder(self, node_id: int, address: str) -> None:
-        """Record that a node of this cluster responded at `address`. An unknown ID means the member lost its data."""
+        """Record that a node of this or no cluster responded at `address`. An unknown ID shows a data loss."""
         self._node_id_by_address[normalize_address(address)] = node_id
         if is_same_address(address, self.configured_address(node_id)):
             self._revert_unconfirmed_addresses({node_id})
+
+    def record_admitted_boot(self, node_id: int, epoch: int, nonce: int) -> None:
+        """Accept the messages of this boot. The node has its data, even if another node has responded in its place."""
+        self.admitted_boots[node_id] = (epoch, nonce)
+        address = normalize_address(self.addresses[node_id])
+        if self._node_id_by_address.get(address, node_id) != node_id:
+            del self._node_id_by_address[address]
 
     def record_route(self, address: str, info: peer.NodeInfo, now: int) -> str:
         """Record a query reply, and return the Raft address for which it counts."""
@@ -395,16 +402,25 @@ class KnownNodes(Collaborator):
             return reason
         return f"{reason}. If this node has yet to be added, run `danube-raft members add {config.raft_address}`"
 
-    def describe_data_loss(self) -> str:
-        """A sentence that names the members at whose address an empty node responds; empty if there is none."""
-        addresses = [
-            member.raft_addr
+    def _list_lost_members(self) -> list[Member]:
+        return [
+            member
             for member in self.configuration.members
             if self._node_id_by_address.get(normalize_address(member.raft_addr), member.node_id) != member.node_id
         ]
+
+    def describe_data_loss(self) -> str:
+        """A sentence that names the members at whose address an empty node responds; empty if there is none."""
+        addresses = [member.raft_addr for member in self._list_lost_members()]
         if not addresses:
             return ""
         return f"The data of {' and '.join(addresses)} is lost: an empty node with another ID responds there"
+
+    def has_lost_quorum(self) -> bool:
+        """Whether the voters that still have their data are too few to elect a leader."""
+        lost_ids = {member.node_id for member in self._list_lost_members()}
+        voter_sets = filter(None, (self.configuration.voters, self.configuration.outgoing))
+        return any(2 * len(lost_ids.intersection(voter_ids)) >= len(voter_ids) for voter_ids in voter_sets)
 
     def report(self, core: Core, now: int) -> ConsensusStatus:
         # Followers exchange no messages, so only a leader or a leaderless node can detect unresponsive members.
@@ -446,6 +462,10 @@ class KnownNodes(Collaborator):
 
 FIRST_LOG_DELAY_MS = 5_000
 LOG_INTERVAL_MS = 10_000
+LOST_QUORUM_REMEDY = (
+    "An election needs that data, so check that its volume is mounted. Otherwise restore a backup on all hosts, or "
+    "recover from a surviving node (docs/operate/recover.md)"
+)
 
 log = logging.getLogger("danube_raft.consensus")
 
@@ -486,5 +506,5 @@ class LeaderlessLogger(Collaborator):
             reason = "this node cannot write its log"
         else:
             reason = "an election is in progress"
-        data_loss = self._nodes.describe_data_loss()
-        return f"{reason}. {data_loss}" if data_loss else reason
+        remedy = LOST_QUORUM_REMEDY if self._nodes.has_lost_quorum() else ""
+        return ". ".join(filter(None, (reason, self._nodes.describe_data_loss(), remedy)))

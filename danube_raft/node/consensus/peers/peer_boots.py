@@ -112,7 +112,7 @@ class PeerBoots(Collaborator):
             return False
 
         self._latest_boots[node_id] = boot
-        self._nodes.admitted_boots[node_id] = (boot.epoch, boot.nonce)
+        self._nodes.record_admitted_boot(node_id, boot.epoch, boot.nonce)
         self._state.housekeeping_due_at = now
         return True
 
