@@ -6,13 +6,15 @@
 Keys and values are base64-encoded. etcdctl omits empty and zero fields, so with --keys-only all values appear to be
 empty. With --limit, `count` is still the total number of keys.
 
-Only `export` writes two fields, and only if it could read them. `ttl_ms` is the remaining TTL of the key's lease.
-`counter` states whether a key with the form of a counter is one. Without that field, the marks in the file decide.
-A file with leases also has the `cluster_id` that they belong to.
+Only `export` writes three fields, and only if it could read them. `ttl_ms` is the remaining TTL of the key's lease, and
+`own_ttl` states that no client has granted that lease. `counter` states whether a key with the form of a counter is
+one. Without that field, the marks in the file decide. A file with leases also has the `cluster_id` that they belong to.
 
-`Dump` decides which keys of a file are imported, for both the command line and the web UI: `parse_dump` applies the
-rules that depend only on the file, and `reject_oversized_entries` applies the rest. Every other key is either counted
-or recorded with a reason.
+`consul kv export` writes a list instead, whose keys are plain text:
+
+    [{"key": "a", "flags": 0, "value": "MQ=="}, …]
+
+`parse_dump` applies the rules that depend only on the file. `dump_import.py` passes the rest to the planner.
 """
 
 from __future__ import annotations
@@ -26,21 +28,18 @@ from danube_raft.errors import InvalidArgument, Rejected
 from danube_raft.wire import arguments
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, RESERVED_PREFIXES, USERS_PREFIX
 from danube_raft.wire.byte_key import has_prefix, key_bytes, to_key
-from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, MAX_ADVANCED_ID, MAX_INTEGER
+from danube_raft.wire.limits import MAX_INTEGER
 
 from ..json_text import parse_input_json
 from ..output import compact_json
-from .key_kinds import counter_mark_key, is_lock_entry, may_be_counter, user_record_key
-from .revision_order import KeyChange
+from ..restore.plan import KeyVersion
+from .key_kinds import counter_mark_key, may_be_counter, user_record_key
+from .write_limits import rejection_reason
 
 if TYPE_CHECKING:
     from danube_raft.client.record import Record
-    from danube_raft.wire.status import NodeStatus
 
-REQUEST_OVERHEAD_BYTES = 160
-"""The size of a guarded write besides its value and its key, which the guard repeats."""
-
-_FORMAT_HINT = "expected the output of `danube-raft export` or `etcdctl get --write-out json`"
+_FORMAT_HINT = "expected the output of `danube-raft export`, `etcdctl get --write-out json` or `consul kv export`"
 
 _MARK_VALUES = (b"", b"{}")
 """The value of a counter's mark, as it is stored and as clients see it."""
@@ -54,93 +53,56 @@ class ExportedKey(NamedTuple):
     record: Record
     ttl_ms: int | None
     is_counter: bool | None
+    has_own_ttl: bool
 
 
 @dataclass
 class Dump:
     """The classified content of a dump."""
 
-    entries: dict[str | bytes, KeyChange] = field(default_factory=dict)
-    counters: dict[str, int] = field(default_factory=dict)
-    """The last allocated ID of each counter."""
-    possible_counters: set[str] = field(default_factory=set)
-    """The entries with the form of a counter for which the file does not show whether they were counters."""
-    rejected_keys: dict[str | bytes, str] = field(default_factory=dict)
-    """The keys that cannot be imported, each with the reason."""
-    users: set[str] = field(default_factory=set)
-    """User names. Users are skipped, because access keys and permissions are valid only in their own cluster."""
-    lock_key_count: int = 0
-    """Lock holders and waiters. They are skipped, because no client would release them in another cluster."""
+    versions: dict[bytes, KeyVersion] = field(default_factory=dict)
+    rejected_keys: dict[bytes, str] = field(default_factory=dict)
+    """The keys that no cluster can import, each with the reason."""
+    user_keys: list[bytes] = field(default_factory=list)
+    """Access keys and permissions are valid only in their own cluster."""
     missing_key_count: int = 0
     """Keys that are included in `count` but were cut off by --limit."""
     cluster_id: object = None
     """The cluster that has issued the lease IDs, if the file names it."""
-    is_from_etcdctl: bool = False
+    may_have_counters: bool = True
 
-    def classify_entry(
-        self, entry: KeyChange, is_counter: bool | None, reserved_values: Mapping[str | bytes, bytes | None]
-    ) -> None:
-        """Classify one key. `reserved_values` has the file's users and counter marks."""
-        key = to_key(entry.key)
-        value = entry.value or b""
-        if is_lock_entry(entry.key, value, entry.lease):
-            self.lock_key_count += 1
-        elif not isinstance(key, str):
-            self._add_entry(key, entry)
-        elif may_be_counter(key, value, entry.lease):
-            if is_counter or counter_mark_key(key) in reserved_values:
-                self.add_counter(key, value)
-            else:
-                self._add_entry(key, entry)
+    def classify(self, version: KeyVersion, reserved_values: Mapping[str | bytes, bytes]) -> None:
+        """Accept or reject one key. `reserved_values` has the file's users and counter marks."""
+        key = to_key(version.key)
+        if may_be_counter(key, version.value, version.lease):
+            assert isinstance(key, str)
+            if counter_mark_key(key) in reserved_values:
+                version = version._replace(is_counter=True)
+            elif reserved_values:
                 # A file with a reserved key also has the marks, unless its prefix excludes the counters.
-                if is_counter is None and not reserved_values:
-                    self.possible_counters.add(key)
-        elif key.startswith(USERS_PREFIX):
-            self.users.add(key.removeprefix(USERS_PREFIX))
-        elif key.startswith(COUNTER_MARKER_KEYS_PREFIX):
-            if value not in _MARK_VALUES:
-                self.rejected_keys[key] = "the prefix is reserved for the marks of counters"
-        elif reserved_values.get(user_record_key(key, value) or "") != value:
-            self._add_entry(key, entry)
+                version = version._replace(is_counter=bool(version.is_counter))
+            self._add(version)
+        elif has_prefix(key, USERS_PREFIX):
+            self.user_keys.append(version.key)
+        elif has_prefix(key, COUNTER_MARKER_KEYS_PREFIX):
+            if version.value not in _MARK_VALUES:
+                self.rejected_keys[version.key] = "the prefix is reserved for the marks of counters"
+        elif reserved_values.get(user_record_key(key, version.value) or "") != version.value:
+            self._add(version._replace(is_counter=False))
 
-    def reject_entry(self, key: str | bytes, reason: str) -> None:
-        """Record that an entry cannot be imported."""
-        self.rejected_keys[key] = reason
-        del self.entries[key]
+    def _add(self, version: KeyVersion) -> None:
+        if reason := rejection_reason(to_key(version.key)) or (version.is_counter and _check_counter_name(version.key)):
+            self.rejected_keys[version.key] = reason
+        elif self.versions.setdefault(version.key, version).value != version.value:
+            self.rejected_keys[version.key] = "the key appears more than once in the file, with different values"
 
-    def reject_oversized_entries(self, max_request_bytes: int) -> None:
-        """Keep only the entries that a cluster with this limit accepts."""
-        for key, entry in list(self.entries.items()):
-            if not fits_request(entry.key, entry.value or b"", max_request_bytes):
-                self.reject_entry(key, f"key and value are too long for max_request_bytes = {max_request_bytes}")
 
-    def pop_entries_without_ttl(self) -> list[bytes]:
-        """Remove the entries that had a lease whose TTL is unknown, and return their keys."""
-        keys = [entry.key for entry in self.entries.values() if entry.lease and entry.ttl_ms is None]
-        for key in keys:
-            del self.entries[to_key(key)]
-        return keys
-
-    def _add_entry(self, key: str | bytes, entry: KeyChange) -> None:
-        """Accept or reject an ordinary key."""
-        if reason := rejection_reason(key):
-            self.rejected_keys[key] = reason
-        elif self.entries.setdefault(key, entry).value != entry.value:
-            self.rejected_keys[key] = "the key appears more than once in the file, with different values"
-
-    def add_counter(self, key: str, value: bytes) -> None:
-        """Accept or reject a counter."""
-        name = key.removeprefix(COUNTERS_PREFIX)
-        try:
-            arguments.check_counter_name("the counter", name)
-        except Rejected as error:
-            self.rejected_keys[key] = error.message
-            return
-        # Python's `int` rejects very long digit strings.
-        if len(value) > len(str(MAX_ADVANCED_ID)) or int(value) > MAX_ADVANCED_ID:
-            self.rejected_keys[key] = f"the counter is above {MAX_ADVANCED_ID}, the highest value to advance to"
-        else:
-            self.counters[name] = max(int(value), self.counters.get(name, 0))
+def _check_counter_name(key: bytes) -> str | None:
+    try:
+        arguments.check_counter_name("the counter", key.decode().removeprefix(COUNTERS_PREFIX))
+    except Rejected as error:
+        return error.message
+    return None
 
 
 def format_dump(keys: Iterable[ExportedKey], cluster_id: int) -> Iterator[str]:
@@ -148,7 +110,7 @@ def format_dump(keys: Iterable[ExportedKey], cluster_id: int) -> Iterator[str]:
     key_count = 0
     header = '{"kvs":['
     trailer = ""
-    for record, ttl_ms, is_counter in keys:
+    for record, ttl_ms, is_counter, has_own_ttl in keys:
         fields: dict[str, str | int] = {
             "key": base64.b64encode(key_bytes(record.key)).decode(),
             "create_revision": record.create_revision,
@@ -161,6 +123,8 @@ def format_dump(keys: Iterable[ExportedKey], cluster_id: int) -> Iterator[str]:
             trailer = f',"cluster_id":{cluster_id}'
         if ttl_ms is not None:
             fields["ttl_ms"] = ttl_ms
+        if has_own_ttl:
+            fields["own_ttl"] = True
         if is_counter is not None:
             fields["counter"] = is_counter
         yield ("," if key_count else header) + compact_json(fields)
@@ -176,32 +140,41 @@ def parse_dump(data: bytes, file: str, empty_values: bool) -> Dump:
         problem = f"not valid JSON ({error})" if data.strip() else "empty"
         raise InvalidArgument(f"{file} is {problem}: {_FORMAT_HINT}") from None
 
-    if not _has_dump_fields(document):
+    if isinstance(document, list):
+        document = {"kvs": document}
+        is_from_consul = True
+    elif not _has_dump_fields(document):
         raise InvalidArgument(f'{file} has no list "kvs": {_FORMAT_HINT}')
-    kvs = document.get("kvs", [])
-    if not isinstance(kvs, list):
+    elif not isinstance(kvs := document.get("kvs", []), list):
         raise InvalidArgument(f'"kvs" in {file} is not a list')
-    items = [_decode_entry(item, index) for index, item in enumerate(kvs)]
+    else:
+        is_from_consul = any(isinstance(item, dict) and "flags" in item for item in kvs)
+
+    kvs = document.get("kvs", [])
+    dump = Dump(
+        missing_key_count=_count_missing_keys(document, len(kvs)),
+        cluster_id=document.get("cluster_id"),
+        may_have_counters=not (is_from_consul or "header" in document),
+    )
+    decode = _decode_consul_entry if is_from_consul else _decode_entry
+    versions = [decode(item, index) for index, item in enumerate(kvs)]
     if kvs and not empty_values and not any("value" in item for item in kvs):
         raise InvalidArgument(
             f"no key in {file} has a value; create the file without --keys-only, or pass --empty-values if the values "
             "really are empty"
         )
 
-    dump = Dump(
-        missing_key_count=_count_missing_keys(document, len(kvs)),
-        cluster_id=document.get("cluster_id"),
-        is_from_etcdctl="header" in document,
-    )
-    reserved_values: dict[str | bytes, bytes | None] = {
-        to_key(entry.key): entry.value for entry, _ in items if has_prefix(to_key(entry.key), RESERVED_PREFIXES)
+    reserved_values: dict[str | bytes, bytes] = {
+        to_key(version.key): version.value for version in versions if has_prefix(to_key(version.key), RESERVED_PREFIXES)
     }
-    for entry, is_counter in items:
+    for version, item in zip(versions, kvs, strict=True):
+        if item.get("flags"):
+            dump.rejected_keys[version.key] = 'the key has flags of Consul, which would be lost; set "flags" to 0'
         # A key without time left has expired during the export, so it was no longer there to be copied.
-        if entry.ttl_ms != 0:
-            dump.classify_entry(entry, is_counter, reserved_values)
+        elif version.ttl_ms or "ttl_ms" not in item:
+            dump.classify(version, reserved_values)
     for key in dump.rejected_keys:
-        dump.entries.pop(key, None)
+        dump.versions.pop(key, None)
     return dump
 
 
@@ -212,8 +185,17 @@ def _has_dump_fields(document: Any) -> bool:
     return "kvs" in document or ("header" in document and document.keys() <= _TOP_LEVEL_FIELDS)
 
 
-def _decode_entry(item: Any, index: int) -> tuple[KeyChange, bool | None]:
-    """Return the key, and whether the file declares it a counter."""
+def _decode_consul_entry(item: Any, index: int) -> KeyVersion:
+    # The flags set Consul's format apart from a list of etcd's keys, whose names would stay in base64.
+    try:
+        if type(item["flags"]) is int:
+            return KeyVersion(item["key"].encode(), base64.b64decode(item["value"] or "", validate=True), 0, 0, None)
+    except (AttributeError, KeyError, TypeError, ValueError):
+        pass
+    raise InvalidArgument(f'item {index} lacks the "key", "flags" and base64 "value" of Consul: {_FORMAT_HINT}')
+
+
+def _decode_entry(item: Any, index: int) -> KeyVersion:
     try:
         key = base64.b64decode(item["key"], validate=True)
         value = base64.b64decode(item.get("value", ""), validate=True)
@@ -221,7 +203,7 @@ def _decode_entry(item: Any, index: int) -> tuple[KeyChange, bool | None]:
         raise InvalidArgument(f"kvs[{index}]: expected a key and a value, both in base64") from None
 
     try:
-        lease, created, modified = (int(item.get(name, 0)) for name in ("lease", "create_revision", "mod_revision"))
+        lease, mod_revision = (int(item.get(name, 0)) for name in ("lease", "mod_revision"))
         ttl_ms = int(item["ttl_ms"]) if "ttl_ms" in item else None
     except (TypeError, ValueError, OverflowError):
         raise InvalidArgument(f"kvs[{index}]: the lease, the TTL and the revisions must be integers") from None
@@ -229,28 +211,10 @@ def _decode_entry(item: Any, index: int) -> tuple[KeyChange, bool | None]:
         raise InvalidArgument(f'kvs[{index}]: "ttl_ms" requires a "lease", and must be from 0 to {MAX_INTEGER}')
 
     is_counter = item.get("counter")
-    if not isinstance(is_counter, bool | None):
-        raise InvalidArgument(f'kvs[{index}]: "counter" must be true or false')
-    return KeyChange(key, value, lease, created, modified, ttl_ms), is_counter
-
-
-def rejection_reason(key: str | bytes) -> str | None:
-    """Return the reason why this key cannot be written, or None if it can."""
-    try:
-        arguments.check_key("the key", key)
-    except Rejected as error:
-        return error.message
-    return None
-
-
-def fits_request(key: bytes, value: bytes, max_request_bytes: int) -> bool:
-    """Whether a node with this limit accepts a guarded write of the value."""
-    return REQUEST_OVERHEAD_BYTES + 2 * len(key) + len(value) <= max_request_bytes
-
-
-def read_request_limit(status: NodeStatus) -> int:
-    """A node's `max_request_bytes`. Releases that do not report it have the default."""
-    return status.get("max_request_bytes", DEFAULT_MAX_REQUEST_BYTES)
+    has_own_ttl = item.get("own_ttl", False)
+    if not isinstance(is_counter, bool | None) or not isinstance(has_own_ttl, bool):
+        raise InvalidArgument(f'kvs[{index}]: "counter" and "own_ttl" must be true or false')
+    return KeyVersion(key, value, lease, mod_revision, is_counter, ttl_ms=ttl_ms or 0, has_own_ttl=has_own_ttl)
 
 
 def _count_missing_keys(document: dict[str, Any], listed_count: int) -> int:

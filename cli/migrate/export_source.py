@@ -14,7 +14,7 @@ from danube_raft.errors import LeaseNotFound, PermissionDenied
 from danube_raft.wire.client import Consistency
 
 from .dump_format import ExportedKey
-from .key_kinds import find_counters
+from .key_kinds import find_counters, find_private_leases
 
 if TYPE_CHECKING:
     from danube_raft.client.record import Record
@@ -31,9 +31,10 @@ def read_exported_keys(
     ttls = RemainingTtls(store, is_past=revision is not None)
     for page in store.pages(prefix, revision=revision, consistency=consistency):
         counters = find_counters(store, page, revision, consistency)
+        private_leases = find_private_leases(store, page, consistency)
         for record in page:
             ttl_ms = ttls.read(record) if record.lease and consistency != "stale" else None
-            yield ExportedKey(record, ttl_ms, counters.get(record.key))
+            yield ExportedKey(record, ttl_ms, counters.get(record.key), record.lease in private_leases)
 
 
 class RemainingTtls:

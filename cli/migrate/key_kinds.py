@@ -5,48 +5,53 @@ A name alone never decides, because applications use the same names: `/counters/
 
 - A counter has a mark below `/danube-raft/counters/`.
 - The copy of a user has the value of that user's record below `/danube-raft/users/`.
-- The store does not record which keys are locks, so only an entry without data counts as one. A candidate of an
-  election is the same as a service that registers as `NAME/LEASE`. It is copied like any leased key, and expires.
+- The store does not record which keys are locks or elections. Every key that is named after the lease of a client
+  counts as one, although a service may register in the same way. A key's own TTL is a *private* lease, which only the
+  live store, a backup and an export reveal.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from danube_raft.errors import DanubeRaftError, InvalidArgument, PermissionDenied
+from danube_raft.errors import DanubeRaftError, InvalidArgument, PermissionDenied, ProtocolVersion
 from danube_raft.wire import features
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, LEGACY_USERS_PREFIX, USERS_PREFIX
-from danube_raft.wire.byte_key import has_prefix
+from danube_raft.wire.byte_key import has_prefix, key_bytes
 from danube_raft.wire.client import Consistency
-from danube_raft.wire.limits import MAX_KEY_BYTES
-from danube_raft.wire.lock_keys import ends_with_lease_id
+from danube_raft.wire.limits import MAX_KEY_BYTES, MAX_LISTED_KEYS
+from danube_raft.wire.lock_keys import is_ordinary_record
 
 if TYPE_CHECKING:
     from danube_raft.client.record import Record
     from danube_raft.client.sync.store import MetadataStore
 
 COUNTER_VALUE_PATTERN = re.compile(rb"[1-9][0-9]*")
-_LOCK_VALUE_PATTERN = re.compile(rb'|null|"[^" ]*, process [0-9]+"')
-"""What the client libraries and `danube-raft lock` write if the holder has no value."""
-_MIN_GENERATED_LEASE_ID = 1 << 32
-"""etcd and the etcd port generate larger IDs, which no name matches by accident."""
 
 
-def is_lock_entry(key: bytes, value: bytes, lease: int) -> bool:
-    """Whether the key is named after its own lease and holds no data. No client would release a copy of it."""
-    return ends_with_lease_id(key, lease) and _LOCK_VALUE_PATTERN.fullmatch(value) is not None
+def is_named_after_lease(key: bytes, lease: int) -> bool:
+    """Whether a key with this lease of a client would be the holder or a waiter of a lock or an election."""
+    return not is_ordinary_record(key.decode("latin-1"), lease)
 
 
-def can_return_to_lease(key: bytes, value: bytes, lease: int) -> bool:
-    """Whether a deleted key may be attached to its lease again. A lock or an election would wait as long as that lives.
+def find_private_leases(
+    store: MetadataStore, records: Iterable[Record], consistency: Consistency = "linearizable"
+) -> set[int]:
+    """The leases of these records that are the TTL of their key now."""
+    from danube_raft.client.core.operation import build_request
+    from danube_raft.wire.lease_operations import PrivateLeasesOp
 
-    The session of an etcd client outlives its resignation, and its key ends with a generated lease ID in hexadecimal.
-    """
-    is_hexadecimal = ends_with_lease_id(key, lease) and not key.endswith(b"/%d" % lease)
-    is_etcd_candidate = is_hexadecimal and lease >= _MIN_GENERATED_LEASE_ID
-    return not (is_etcd_candidate or is_lock_entry(key, value, lease))
+    keys = tuple(key_bytes(record.key) for record in records if record.lease)
+    leases: set[int] = set()
+    # During a rolling upgrade, a node may lack the operation. It is safe to take a TTL for the lease of a client.
+    with suppress(ProtocolVersion):
+        for offset in range(0, len(keys), MAX_LISTED_KEYS):
+            op = PrivateLeasesOp(keys[offset : offset + MAX_LISTED_KEYS])
+            leases.update(store._send(build_request(op, lambda result: result.leases), consistency))  # noqa: SLF001
+    return leases - {0}
 
 
 def may_be_counter(key: str | bytes, value: bytes, lease: int) -> bool:

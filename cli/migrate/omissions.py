@@ -1,4 +1,4 @@
-"""The exit code of `import`, `export` and `restore`: 0 only if nothing was left out, or the user has asked for that."""
+"""What `import`, `export` and `restore` leave out. They exit with 0 only if that is nothing, or the user accepts it."""
 
 from __future__ import annotations
 
@@ -11,6 +11,9 @@ from ..output import fail
 SKIP_OPTION = "--skip-unsupported"
 SkipUnsupportedOption = Annotated[
     bool, option_without_env(None, "Leave out what cannot be copied, and still exit with code 0.", SKIP_OPTION)
+]
+IncludeLeasedOption = Annotated[
+    bool, option_without_env(None, "Also take keys from the live lease of another client.", "--include-leased")
 ]
 
 

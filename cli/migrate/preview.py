@@ -1,4 +1,4 @@
-"""`danube-raft import --dry-run`: finds the changes of an import, from a dump or a running etcd. Writes nothing."""
+"""`danube-raft import --from-etcd --dry-run`: finds the changes of an import from a running etcd. Writes nothing."""
 
 from __future__ import annotations
 
@@ -9,47 +9,24 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from danube_raft.client.transaction import Key
-from danube_raft.errors import InvalidArgument
-from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import has_prefix, key_bytes, to_key
-from danube_raft.wire.client import validate_before_sending
 
 from ..output import format_key
-from .counters import is_counter_below
 from .dry_run import RESERVED_KEY_MESSAGE, check_steps, find_reserved_keys, show_changes
-from .dump_format import rejection_reason
 from .etcd_copy import KEY_REJECTIONS
 from .etcd_source import EtcdSource
 from .import_record import RECORD_PREFIX, ImportRecord
 from .live_import import reject_own_cluster
 from .revision_order import KeyChange, split_into_batches
 from .user_copy import UserCopy
+from .write_limits import rejection_reason
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
 
     from ..options import Settings
-    from .dump_format import Dump
 
 KeysByAction: TypeAlias = dict[str, list[str | bytes]]
-
-
-def plan_dump_import(store: MetadataStore, dump: Dump) -> KeysByAction:
-    """Return the changes, or raise the error at which the import would stop."""
-    for ttl_ms in {entry.ttl_ms for entry in dump.entries.values() if entry.lease}:
-        validate_before_sending("lease_grant", (ttl_ms,))
-    counter_keys = [
-        COUNTERS_PREFIX + name for name, value in dump.counters.items() if is_counter_below(store, name, value)
-    ]
-    # The sizes are already checked, so no value needs to be sent.
-    for batch in split_into_batches(KeyChange(key_bytes(key), b"") for key in chain(dump.entries, counter_keys)):
-        _check_puts(store, batch)
-    if find_reserved_keys(store, dump.entries):
-        raise InvalidArgument(RESERVED_KEY_MESSAGE)
-
-    records = store.get_many(dump.entries, consistency="linearizable")
-    existing_keys = {record.key for record in records if record is not None}
-    return _group_puts(dump.entries, existing_keys) | {"advance": [*sorted(counter_keys)]}
 
 
 def preview_etcd_import(settings: Settings, addresses: str) -> int:

@@ -1,4 +1,4 @@
-"""The order and the transactions in which an import writes keys.
+"""The order and the transactions in which an import from a running etcd writes keys.
 
 Locks and elections rank their keys by `create_revision`, queues and read-write locks by `mod_revision`. Keys that are
 written in one transaction share a revision, so two waiters would both hold their lock. One transaction per key would be
@@ -35,8 +35,6 @@ class KeyChange(NamedTuple):
     lease: int = 0
     create_revision: int = 0
     mod_revision: int = 0
-    ttl_ms: int | None = None
-    """The remaining TTL of the lease, if a dump records it."""
 
 
 def is_queue_item(key: bytes) -> bool:

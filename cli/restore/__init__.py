@@ -4,7 +4,7 @@ command.py        the options
 procedure.py      the steps, in order
 past_state.py     reads the earlier state from a revision or a backup
 point_in_time.py  selects the revision for a time; no I/O
-plan.py           compares the earlier state with the current state; no I/O
+plan.py           the planner, which `import` and the web UI use too; no I/O
 authors.py        sums up whose changes the plan would undo
 undo.py           predicts what a second restore could not undo; no I/O
 cluster.py        reads the cluster's keys, and writes the plan with a guard on each key

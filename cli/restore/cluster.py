@@ -1,7 +1,7 @@
-"""The cluster's side of a restore: reads the keys below the prefix, and writes the plan.
+"""The cluster's side of every copy: reads the current keys, and writes the plan.
 
-Each key is written by its own transaction, which compares the key's `mod_revision` with the previewed one. A key that a
-client has changed since the preview is therefore left alone. The transactions are pipelined.
+Each key has its own write, which compares the key's `mod_revision` with the planned one. A key that a client has
+changed since is therefore left alone. The writes are pipelined.
 
 Every change of the plan ends up in the `RestoreTally`: as done, as a conflict, as rejected, or as unconfirmed.
 """
@@ -14,22 +14,26 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain
 
+from danube_raft.client.core import comparison, operation
+from danube_raft.client.core.backlog import BulkBacklog
+from danube_raft.client.core.pipeline import Job
 from danube_raft.client.record import Record
 from danube_raft.client.sync.store import MetadataStore
-from danube_raft.client.transaction import Key, Outcome, Txn, when
+from danube_raft.client.transaction import Key, Txn, when
+from danube_raft.client.value import RAW
 from danube_raft.config import Config
 from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge
 from danube_raft.wire.byte_key import AnyKey, key_bytes, next_key, prefix_end, to_key
+from danube_raft.wire.key_operations import CompareAndSwapOp
 
-from ..migrate.dump_format import read_request_limit
-from ..migrate.key_kinds import find_counters, reveals_counter, user_record_key
+from ..migrate.key_kinds import find_counters, find_private_leases, reveals_counter, user_record_key
 from ..migrate.revision_order import is_queue_item
-from .plan import KeyRestore, KeyVersion, RestoreAction, RestorePlan, SkipReason, plan_counter_restore
+from ..migrate.write_limits import read_request_limit
+from .plan import KeyRestore, KeyVersion, LeaseRule, RestoreAction, RestorePlan, SkipReason, plan_counter_restore
 from .undo import HistoryLimits
 
 KEYS_PER_PAGE = 2_000
-MAX_NEW_LEASES_PER_GROUP = 32
-"""A new lease is granted shortly before its keys are written, because its TTL may be short."""
+CONFLICT_REASON = "another client has written the key in the meantime"
 _PER_KEY_ERRORS = (InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge)
 """A restore continues after these errors, because other keys can still be written."""
 
@@ -43,7 +47,7 @@ class RestoreTally:
     """The keys that a client changed after the preview."""
     rejected_keys: dict[bytes, str] = field(default_factory=dict)
     """The error message for each key whose write the cluster rejected."""
-    rejected_counter_count: int = 0
+    revealed_counters: set[bytes] = field(default_factory=set)
     """The rejected keys that turned out to be counters. They are no failures, because the plan accounts for them."""
     unconfirmed_changes: deque[KeyRestore] = field(default_factory=deque)
     """The changes that have no result yet, in the order of writing."""
@@ -53,13 +57,17 @@ class RestoreTally:
     @property
     def failure_count(self) -> int:
         """The number of previewed changes that were certainly not applied."""
-        return len(self.conflicting_keys) + len(self.rejected_keys) - self.rejected_counter_count
+        return len(self.conflicting_keys) + len(self.rejected_keys) - len(self.revealed_counters)
 
 
-def record_to_key_version(record: Record, is_counter: bool | None = False, is_user_copy: bool = False) -> KeyVersion:
-    """The fields of a record that a restore needs."""
-    value = record.raw or b""
-    return KeyVersion(key_bytes(record.key), value, record.lease, record.mod_revision, is_counter, is_user_copy)
+def record_to_key_version(
+    record: Record, is_counter: bool | None = None, is_user_copy: bool = False, has_own_ttl: bool = False
+) -> KeyVersion:
+    """The fields of a record that a copy needs."""
+    key = key_bytes(record.key)
+    return KeyVersion(
+        key, record.raw or b"", record.lease, record.mod_revision, is_counter, is_user_copy, 0, has_own_ttl
+    )
 
 
 class RestoreScope:
@@ -80,7 +88,7 @@ class RestoreScope:
     def versions_at(self, revision: int) -> Iterator[KeyVersion]:
         """Yield the keys as they were at `revision`. Raises Compacted or FutureRevision.
 
-        No key is marked as a counter, because a counter of this cluster still exists and has not moved back.
+        The history shows neither counters nor private leases. Both show in the current key, if they still exist.
         """
         if self.exact:
             records: Iterable[Record] = self._read_exact_key(revision)
@@ -111,8 +119,12 @@ class RestoreScope:
 
     def _classify(self, records: list[Record]) -> Iterator[KeyVersion]:
         counters = find_counters(self.store, records)
+        private_leases = find_private_leases(self.store, records)
         for record in records:
-            yield record_to_key_version(record, counters.get(record.key, False), self._is_user_copy(record, None))
+            is_counter = counters.get(record.key, False)
+            yield record_to_key_version(
+                record, is_counter, self._is_user_copy(record, None), record.lease in private_leases
+            )
 
     def _is_user_copy(self, record: Record, revision: int | None) -> bool:
         """Permissions never depend on a copy, so a user who may not read the original can treat it as any key."""
@@ -134,20 +146,23 @@ class RestoreScope:
             max_events = min(max_events, self.status.get("history_retention_revisions") or max_events)
         return HistoryLimits(max_events, self.status.get("history_max_bytes", defaults.history_max_bytes))
 
-    def alive_leases(self) -> set[int]:
-        """The IDs of the leases that this user may attach keys to."""
-        try:
-            return {info.lease for info in self.store.lease_list()}
-        except PermissionDenied:
-            return set()
+    def read_lease_rule(
+        self, source: Iterable[KeyVersion], is_same_cluster: bool = True, include_leased: bool = False
+    ) -> LeaseRule:
+        """The rule for copying these keys. A lease counts as alive only if this user may attach keys to it."""
+        alive_leases: set[int] = set()
+        if is_same_cluster and any(version.lease for version in source):
+            with suppress(PermissionDenied):
+                alive_leases = {info.lease for info in self.store.lease_list()}
+        return LeaseRule(alive_leases, is_same_cluster, include_leased)
 
 
 def write_plan(scope: RestoreScope, plan: RestorePlan, tally: RestoreTally, on_progress: Callable[[int], None]) -> None:
-    """Write the changes of `plan`, and keep `tally` up to date. `on_progress` receives the number of processed keys."""
+    """Write the changes of `plan` and advance its counters. `on_progress` receives the number of processed keys."""
     groups = list(_split_into_unordered_batches(plan.changes))
     tally.unconfirmed_changes.extend(chain.from_iterable(groups))
 
-    def on_result(_: Txn, is_written: Outcome) -> None:
+    def on_result(_: object, is_written: object) -> None:
         change = tally.unconfirmed_changes.popleft()
         if is_written:
             tally.applied_counts[change.action] += 1
@@ -155,25 +170,23 @@ def write_plan(scope: RestoreScope, plan: RestorePlan, tally: RestoreTally, on_p
             tally.conflicting_keys.append(change.key)
         on_progress(len(plan.changes) - len(tally.unconfirmed_changes))
 
-    def on_error(_: Txn, error: DanubeRaftError) -> None:
+    def on_error(_: object, error: DanubeRaftError) -> None:
         if not isinstance(error, _PER_KEY_ERRORS):
             raise error
         change = tally.unconfirmed_changes.popleft()
         tally.rejected_keys[change.key] = error.message
         if change.current and change.current.is_counter is None and reveals_counter(to_key(change.key), error):
             plan_counter_restore(plan, change)
-            tally.rejected_counter_count += 1
+            tally.revealed_counters.add(change.key)
         if isinstance(error, LeaseNotFound):
             plan.skip(SkipReason.EXPIRED_LEASE, change.key)
         on_progress(len(plan.changes) - len(tally.unconfirmed_changes))
 
-    new_lease_ids: dict[int, int] = {}
     for group in groups:
-        for _, target, _ in group:
-            if target is not None and target.ttl_ms and target.lease not in new_lease_ids:
-                new_lease_ids[target.lease] = scope.store.lease_grant(target.ttl_ms)
-        txns = (_build_compare_and_swap_txn(change, new_lease_ids) for change in group)
-        scope.store.txn_many(txns, on_result=on_result, on_error=on_error)
+        # No public call pipelines a mix of transactions and swaps.
+        scope.store._write_many(group, BulkBacklog(_prepare_write), on_result, on_error, None)  # noqa: SLF001
+    for name, last_id in plan.counters.items():
+        scope.store.advance_counter(name, last_id)
 
 
 def _split_into_unordered_batches(changes: list[KeyRestore]) -> Iterator[list[KeyRestore]]:
@@ -182,30 +195,34 @@ def _split_into_unordered_batches(changes: list[KeyRestore]) -> Iterator[list[Ke
     The items of a queue come last, in their original order.
     """
     unordered_changes = []
-    changes_with_new_lease = []
     queue_items = []
     for change in changes:
         if change.target is not None and is_queue_item(change.key):
             queue_items.append((change.target.mod_revision, change))
-        elif change.target is not None and change.target.ttl_ms:
-            changes_with_new_lease.append(change)
         else:
             unordered_changes.append(change)
     yield unordered_changes
-    for offset in range(0, len(changes_with_new_lease), MAX_NEW_LEASES_PER_GROUP):
-        yield changes_with_new_lease[offset : offset + MAX_NEW_LEASES_PER_GROUP]
     yield from ([change] for _, change in sorted(queue_items))
 
 
-def _build_compare_and_swap_txn(change: KeyRestore, new_lease_ids: dict[int, int]) -> Txn:
+def _prepare_write(job: Job) -> None:
+    """Only a swap can set a TTL, and only a transaction can delete or name a lease."""
+    key, target, current = change = job.item
+    if target is not None and (target.ttl_ms or not target.lease):
+        swap = CompareAndSwapOp(key, current and current.mod_revision, target.value, target.ttl_ms or None)
+        job.request = operation.compare_and_swap(RAW, swap)
+    else:
+        job.request_sequence = comparison.transact(RAW, _build_txn(change))
+        job.request = next(job.request_sequence)
+
+
+def _build_txn(change: KeyRestore) -> Txn:
+    _, target, current = change
     key = Key(to_key(change.key))
-    target = change.target
-    current = change.current
     guard = key.is_absent() if current is None else key.has(mod_revision=current.mod_revision)
     if target is None:
         return when(guard).then(key.delete())
     if change.keeps_lease:
         # Below feature level 10, a put cannot name the lease of a TTL.
         return when(guard).then(key.put(target.value, keep_lease=True))
-    lease = new_lease_ids[target.lease] if target.ttl_ms else target.lease
-    return when(guard).then(key.put(target.value, lease=lease, keep_lease=False))
+    return when(guard).then(key.put(target.value, lease=target.lease))

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from ..confirmation import DryRunOption, YesOption
-from ..migrate.omissions import SkipUnsupportedOption
+from ..migrate.omissions import IncludeLeasedOption, SkipUnsupportedOption
 from ..options import (
     Settings,
     option_without_env,
@@ -42,17 +42,10 @@ def restore(
     only_missing: Annotated[
         bool, option_without_env(None, "Create missing keys; do not change or delete any key.", "--only-missing")
     ] = False,
-    include_leased: Annotated[
-        bool,
-        option_without_env(
-            None, "Also change or delete keys that another live lease or TTL holds now.", "--include-leased"
-        ),
-    ] = False,
+    include_leased: IncludeLeasedOption = False,
     lease_ttl: Annotated[
         str | None,
-        option_without_env(
-            "TIME", "Also restore keys whose lease or TTL has ended, and expire them after this time.", "--lease-ttl"
-        ),
+        option_without_env("TIME", "Expire the keys whose lease or TTL has ended after this time.", "--lease-ttl"),
     ] = None,
     skip_unsupported: SkipUnsupportedOption = False,
     dry_run: DryRunOption = False,
@@ -70,9 +63,9 @@ def restore(
     unless you pass --only-missing. The changes are ordinary writes, one for each key. If the command is interrupted,
     run it again.
 
-    Skips users, locks, keys whose lease has expired, keys that another live lease holds now, and counters that would
-    decrease. The preview lists them, sums up whose changes it would undo, and warns if the restore cannot be undone.
-    Exit code 1 if you decline, if a skipped key lacks its earlier value, or if a previewed change was not applied.
+    Skips users, locks, elections, keys whose TTL is unknown, keys that another client's lease has now, and counters
+    that would decrease. The preview lists them, sums up whose changes it would undo, and warns if the restore cannot be
+    undone. Exit code 1 if you decline, if an earlier key is left out, or if a previewed change was not applied.
 
     To replace a whole cluster with a backup, use `danube-raft node recover`.
     """

@@ -123,7 +123,9 @@ class Backup:
         for record in self.records(prefix):
             has_counter_form = may_be_counter(record.key, record.raw or b"", record.lease)
             is_counter = self.is_counter(record.key) if has_counter_form else None
-            yield ExportedKey(record, self.remaining_ttl_ms(record.lease), is_counter)
+            yield ExportedKey(
+                record, self.remaining_ttl_ms(record.lease), is_counter, self.is_private_lease(record.lease)
+            )
 
     def remaining_ttl_ms(self, lease_id: int, cluster_ms: int = 0) -> int | None:
         """The time that a lease had left in the backup, or at a later time of its cluster; None if it is unknown."""

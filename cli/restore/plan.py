@@ -1,15 +1,15 @@
-"""Compares the target state of a prefix with its current state, and lists the writes that make them equal. No I/O.
+"""The planner of every copy: lists the writes that turn the current keys into those of a source. No I/O.
 
-Rules:
+`restore`, `import`, and the web UI's import, Undo and "Restore this version" differ only in their source.
 
-- Each change carries the `mod_revision` that the preview saw. It is written only if the key still has that revision.
-- A counter is never decreased or deleted. A counter that is lower than in the source is advanced.
-- A key that had a lease returns to that lease while it is alive. Otherwise it returns only if it has a `ttl_ms`, under
-  a new lease. It never becomes permanent.
-- A key that another live lease holds now is neither changed nor deleted, unless the operator requests it. The client
-  with that lease relies on the key, for example to be the leader or a member of a group.
-- Lock entries and users are never written (`migrate/key_kinds.py`). Restoring a lock entry would queue a waiter that
-  no client waits for, and deleting one would release a lock that a client still holds.
+- Each change carries the `mod_revision` that the plan saw. It is written only if the key still has that revision.
+- A key that the live lease of another client has now is neither changed nor deleted, unless the operator requests it.
+  A key's own TTL is no such lease. Nor does a lease ID of another cluster name a lease here.
+- The holders and waiters of locks and elections are never written (`migrate/key_kinds.py`). A created one would lead
+  without its client's knowledge, and a deleted one would release a lock that a client still holds.
+- A key that had a lease returns to that lease while it is alive, and otherwise gets its own TTL. It never becomes
+  permanent, so it is skipped if the TTL is unknown.
+- A counter is never decreased or deleted, and a user is never written.
 """
 
 from __future__ import annotations
@@ -21,10 +21,9 @@ from typing import NamedTuple
 
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.limits import MAX_ADVANCED_ID
-from danube_raft.wire.lock_keys import ends_with_lease_id
 
-from ..migrate.dump_format import fits_request, rejection_reason
-from ..migrate.key_kinds import COUNTER_VALUE_PATTERN, can_return_to_lease, is_lock_entry
+from ..migrate.key_kinds import COUNTER_VALUE_PATTERN, is_named_after_lease
+from ..migrate.write_limits import fits_request, rejection_reason
 
 _COUNTERS_PREFIX = COUNTERS_PREFIX.encode()
 _COUNTER_MARKS_PREFIX = COUNTER_MARKER_KEYS_PREFIX.encode()
@@ -40,14 +39,21 @@ class KeyVersion(NamedTuple):
     lease: int
     mod_revision: int
     is_counter: bool | None = False
-    """None if this user may not find out. The cluster then rejects a write to a counter."""
+    """None if the source does not show it, or this user may not find out. The cluster rejects a write to a counter."""
     is_user_copy: bool = False
     ttl_ms: int = 0
-    """The TTL of a new lease that replaces `lease`, or 0. In a plan, it is set only if the key needs a new lease."""
+    """The TTL that replaces `lease`, or 0 if it is unknown. In a plan, it is set only if the key needs it."""
+    has_own_ttl: bool = False
+    """Whether `lease` is known to be private."""
+
+    @property
+    def is_lock_entry(self) -> bool:
+        """Whether the key holds, or waits for, a lock or the lead of an election."""
+        return not self.has_own_ttl and is_named_after_lease(self.key, self.lease)
 
 
 class RestoreAction(StrEnum):
-    """What a restore does to a key."""
+    """What a copy does to a key."""
 
     CREATE = "create"
     CHANGE = "change"
@@ -57,15 +63,12 @@ class RestoreAction(StrEnum):
 class SkipReason(StrEnum):
     """Why a key that differs from the source is left as it is."""
 
-    EXPIRED_LEASE = (
-        "the lease or TTL has ended, or belongs to another cluster or another user (--lease-ttl TIME restores the keys "
-        "with a new TTL)"
-    )
-    OTHER_LEASE = "another live lease or TTL holds the key now (--include-leased overrides this)"
-    COUNTER = "a restore never decreases a counter"
+    EXPIRED_LEASE = "the key had a lease that is not alive here, and its TTL is unknown (--lease-ttl TIME sets it)"
+    OTHER_LEASE = "the live lease of another client has the key now (--include-leased overrides this)"
+    COUNTER = "a counter never decreases"
     COUNTER_CONFLICT = "a counter and an ordinary key have the same name, or the counter is too high to reach"
-    LOCK = "the key is named after its lease, and may belong to a lock or an election"
-    USER = "a restore never changes users; use `danube-raft user`"
+    LOCK = "the key is named after the lease of a client, as in a lock or an election"
+    USER = "a copy never changes users; use `danube-raft user`"
     TOO_LARGE = "the key or its value exceeds the size limit"
     LEGACY_CHECKPOINT = "the checkpoint has an old format that may lack keys, so no key is deleted"
 
@@ -87,7 +90,8 @@ class KeyRestore(NamedTuple):
     @property
     def keeps_lease(self) -> bool:
         """Whether the key has a lease now, and has the same lease afterwards."""
-        return self.target is not None and self.current is not None and self.target.lease == self.current.lease != 0
+        _, target, current = self
+        return target is not None and current is not None and target.lease == current.lease != 0 and not target.ttl_ms
 
     @property
     def detaches_lease(self) -> bool:
@@ -97,14 +101,14 @@ class KeyRestore(NamedTuple):
 
 @dataclass
 class RestorePlan:
-    """The writes of a restore, and the keys that it leaves alone."""
+    """The writes of a copy, and the keys that it leaves alone."""
 
     changes: list[KeyRestore] = field(default_factory=list)
     counters: dict[str, int] = field(default_factory=dict)
     """The value to advance to, by counter name."""
     skipped: dict[SkipReason, list[bytes]] = field(default_factory=dict)
     omitted_count: int = 0
-    """The number of skipped keys whose value in the source the cluster lacks, or is about to lose."""
+    """The number of skipped keys that the source has."""
     unchanged_count: int = 0
 
     def skip(self, reason: SkipReason, key: bytes) -> None:
@@ -120,25 +124,30 @@ class RestorePlan:
 
 
 class LeaseRule(NamedTuple):
-    """Decides whether a key can leave its current lease, and return to the lease that it had."""
+    """Decides which lease a key gets, and whether it can leave its current lease."""
 
     alive_leases: Container[int]
     is_same_cluster: bool
-    """Another cluster's lease ID may name an unrelated lease here. It counts only if the key still has it."""
     include_leased: bool = False
 
-    def has_usable_lease(self, change: KeyRestore) -> bool:
-        """Whether the key had no lease in the source, or can have that lease again."""
-        lease = 0 if change.target is None else change.target.lease
-        return not lease or change.keeps_lease or (self.is_same_cluster and lease in self.alive_leases)
+    def assign_lease(self, target: KeyVersion, current: KeyVersion | None) -> KeyVersion | None:
+        """The version to write for a target that had a lease, or None if it needs a TTL and none is known."""
+        has_same_lease = self.is_same_cluster and current is not None and current.lease == target.lease
+        if current is not None and has_same_lease:
+            return target._replace(ttl_ms=0, has_own_ttl=current.has_own_ttl)
+        if self.is_same_cluster and target.lease in self.alive_leases:
+            return target._replace(ttl_ms=0)
+        if current is None or not current.has_own_ttl:
+            return target if target.ttl_ms else None
+        # A copy that is repeated finds its own keys here, and must not extend their lives.
+        if current.value == target.value or not target.ttl_ms:
+            return target._replace(lease=current.lease, ttl_ms=0, has_own_ttl=True)
+        return target._replace(has_own_ttl=True)
 
-    def skip_reason(self, change: KeyRestore) -> SkipReason | None:
-        """The reason why the leases forbid this change, if there is one."""
-        if change.target is not None and not change.target.ttl_ms and not self.has_usable_lease(change):
-            return SkipReason.EXPIRED_LEASE
-        if change.detaches_lease and not self.include_leased:
-            return SkipReason.OTHER_LEASE
-        return None
+    def protects(self, change: KeyRestore) -> bool:
+        """Whether the change would take a key from a client."""
+        is_client_lease = change.current is not None and not change.current.has_own_ttl
+        return is_client_lease and change.detaches_lease and not self.include_leased
 
 
 def build_plan(
@@ -150,40 +159,56 @@ def build_plan(
     only_missing: bool = False,
     unsupported_keys: Container[bytes] = (),
 ) -> RestorePlan:
-    """Plan the restore of `target_versions` over `current_versions`. Both must be in key order.
+    """Plan the copy of `target_versions` over `current_versions`. Both must be in key order.
 
     The `unsupported_keys` exist in the source, but are too large to be in `target_versions`.
     """
     plan = RestorePlan()
-    for key, target, current in _join_by_key(target_versions, current_versions):
-        change = KeyRestore(key, target, current)
+    for change in _join_by_key(target_versions, current_versions):
+        key, target, current = change
         if key.startswith(_COUNTER_MARKS_PREFIX) or (only_missing and current is not None):
             # Advancing a counter creates its mark.
             continue
-        if target and target.ttl_ms and lease_rule.has_usable_lease(change):
-            change = KeyRestore(key, target._replace(ttl_ms=0), current)
-
         if (target and target.is_counter) or (current and current.is_counter):
             plan_counter_restore(plan, change)
-        elif target and current and (target.value, target.lease) == (current.value, current.lease):
-            plan.unchanged_count += 1
         elif target is None and key in unsupported_keys:
             plan.skip(SkipReason.TOO_LARGE, key)
-        elif reason := _skip_reason(change, lease_rule, max_request_bytes):
-            plan.skip(reason, key)
-            plan.omitted_count += _is_omitted(change)
         else:
-            plan.changes.append(change)
+            _plan_key(plan, change, lease_rule, max_request_bytes)
     return plan
 
 
-def _is_omitted(skipped_change: KeyRestore) -> bool:
-    """Whether the cluster lacks the key's value in the source, or will lose a permanent key when a lease ends."""
-    _, target, current = skipped_change
-    if target is None or target.is_user_copy:
-        # The store removes its copies of user records itself.
-        return False
-    return current is None or current.value != target.value or bool(current.lease and not target.lease)
+def _plan_key(plan: RestorePlan, change: KeyRestore, lease_rule: LeaseRule, max_request_bytes: int) -> None:
+    key, source, current = change
+    target = lease_rule.assign_lease(source, current) if source and source.lease else source
+    if (
+        source
+        and current
+        and source.value == current.value
+        and current.lease in (source.lease, (target or source).lease)
+    ):
+        plan.unchanged_count += 1
+        return
+
+    # Without a known TTL, the change is judged like a delete, which also takes the key from its lease.
+    change = KeyRestore(key, target, current)
+    versions = [version for version in (target or source, current) if version]
+    if key.startswith(_USERS_PREFIX) or any(version.is_user_copy for version in versions):
+        reason = SkipReason.USER
+    elif any(version.is_lock_entry for version in versions):
+        reason = SkipReason.LOCK
+    elif source and is_too_large(source, max_request_bytes):
+        reason = SkipReason.TOO_LARGE
+    elif lease_rule.protects(change):
+        reason = SkipReason.OTHER_LEASE
+    elif source and not target:
+        reason = SkipReason.EXPIRED_LEASE
+    else:
+        plan.changes.append(change)
+        return
+    plan.skip(reason, key)
+    # The store removes its copies of user records itself.
+    plan.omitted_count += source is not None and not source.is_user_copy
 
 
 def _join_by_key(target_versions: Iterable[KeyVersion], current_versions: Iterable[KeyVersion]) -> Iterator[KeyRestore]:
@@ -218,11 +243,13 @@ def plan_counter_restore(plan: RestorePlan, change: KeyRestore) -> None:
     current_id = 0 if current is None or is_name_taken else int(current.value)
     if target_id == current_id:
         plan.unchanged_count += 1
-    elif target_id is not None and target_id < current_id:
-        plan.skip(SkipReason.COUNTER, key)
-    elif target_id is None or target_id > MAX_ADVANCED_ID or is_name_taken or not target.is_counter:
+    elif (
+        target_id is None or target_id > max(current_id, MAX_ADVANCED_ID) or is_name_taken or target.is_counter is False
+    ):
         plan.skip(SkipReason.COUNTER_CONFLICT, key)
         plan.omitted_count += 1
+    elif target_id < current_id:
+        plan.skip(SkipReason.COUNTER, key)
     else:
         plan.counters[key.removeprefix(_COUNTERS_PREFIX).decode()] = target_id
 
@@ -234,26 +261,3 @@ def _parse_counter(value: bytes) -> int | None:
 def is_too_large(version: KeyVersion, max_request_bytes: int) -> bool:
     """Whether a node with this limit cannot write the version."""
     return rejection_reason(version.key) is not None or not fits_request(version.key, version.value, max_request_bytes)
-
-
-def _skip_reason(change: KeyRestore, lease_rule: LeaseRule, max_request_bytes: int) -> SkipReason | None:
-    key, target, current = change
-    if key.startswith(_USERS_PREFIX) or any(version.is_user_copy for version in (target, current) if version):
-        return SkipReason.USER
-    if _may_disturb_lock(change):
-        return SkipReason.LOCK
-    if target is not None and is_too_large(target, max_request_bytes):
-        return SkipReason.TOO_LARGE
-    return lease_rule.skip_reason(change)
-
-
-def _may_disturb_lock(change: KeyRestore) -> bool:
-    key, target, current = change
-    # The store cannot tell a leader from a registration, and two leaders would be worse than a key that stays.
-    if current and change.detaches_lease and ends_with_lease_id(key, current.lease):
-        return True
-    if target is None:
-        return False
-    if target.ttl_ms:
-        return is_lock_entry(key, target.value, target.lease)
-    return not can_return_to_lease(key, target.value, target.lease)

@@ -16,7 +16,6 @@ from danube_raft.wire.byte_key import key_bytes
 
 from ..confirmation import confirm_changes
 from ..exit_codes import FAILED
-from ..migrate import counters
 from ..migrate.key_kinds import user_record_key
 from ..migrate.omissions import fail_for_omissions
 from ..options import Settings
@@ -28,7 +27,7 @@ from .authors import summarize_authors
 from .checkpoint import Checkpoint, find_checkpoint_revision
 from .cluster import RestoreScope, RestoreTally, record_to_key_version, write_plan
 from .past_state import Backup, explain_revision_errors
-from .plan import KeyVersion, LeaseRule, RestorePlan, SkipReason, build_plan
+from .plan import KeyVersion, RestorePlan, SkipReason, build_plan
 from .point_in_time import PointInTime, select_point_in_time
 from .undo import find_undo_obstacles
 
@@ -104,7 +103,7 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
         if plan.changes or plan.counters:
             if not options.yes:
                 confirm_changes("nothing was restored")
-            _apply_plan(settings, scope, source, plan, tally)
+            _apply_plan(scope, source, plan, tally)
 
     if source.checkpoint is not None and not tally.failure_count:
         source.checkpoint.delete()
@@ -182,9 +181,9 @@ def _read_key_versions_from_backup(backup: Backup, scope: RestoreScope) -> Itera
         user_key = user_record_key(record.key, record.raw or b"")
         user_record = next(backup.records(user_key), None) if user_key else None
         is_user_copy = user_record is not None and (user_record.key, user_record.raw) == (user_key, record.raw)
-        version = record_to_key_version(record, backup.is_counter(record.key), is_user_copy)
-        # The keys of any other lease belong to a client that is gone if its lease is.
-        if cluster_ms is not None and backup.is_private_lease(record.lease):
+        has_own_ttl = backup.is_private_lease(record.lease)
+        version = record_to_key_version(record, backup.is_counter(record.key), is_user_copy, has_own_ttl)
+        if record.lease and cluster_ms is not None:
             version = version._replace(ttl_ms=backup.remaining_ttl_ms(record.lease, cluster_ms) or 0)
         yield version
 
@@ -194,10 +193,7 @@ def _plan_restore(scope: RestoreScope, source: RestoreSource, options: RestoreOp
         source_text = "in the backup" if options.backup else f"at revision {source.revision}"
         warn(f"no key starts with {format_key(scope.prefix)} {source_text}")
 
-    has_leases = any(version.lease for version in source.versions)
-    alive_leases = scope.alive_leases() if has_leases else ()
-    lease_rule = LeaseRule(alive_leases, source.is_same_cluster, options.include_leased)
-
+    lease_rule = scope.read_lease_rule(source.versions, source.is_same_cluster, options.include_leased)
     target_versions: Iterable[KeyVersion] = source.versions
     if ttl_ms := options.lease_ttl_ms:
         target_versions = (version._replace(ttl_ms=ttl_ms) if version.lease else version for version in source.versions)
@@ -223,9 +219,7 @@ def _with_progress(versions: Iterable[KeyVersion], progress: ProgressBar) -> Ite
         yield version
 
 
-def _apply_plan(
-    settings: Settings, scope: RestoreScope, source: RestoreSource, plan: RestorePlan, tally: RestoreTally
-) -> None:
+def _apply_plan(scope: RestoreScope, source: RestoreSource, plan: RestorePlan, tally: RestoreTally) -> None:
     if source.checkpoint is not None and not source.is_legacy_checkpoint and len(plan.changes) > 1:
         source.checkpoint.save(source.versions)
     tally.start_revision = scope.store.revision(consistency="linearizable")
@@ -235,8 +229,6 @@ def _apply_plan(
         try:
             with ProgressBar("restoring", len(plan.changes), "keys") as progress:
                 write_plan(scope, plan, tally, progress.set_completed_count)
-                progress.start_phase("advancing counters")
-                counters.advance_counters(settings, plan.counters)
         except (DanubeRaftError, KeyboardInterrupt):
             print(*preview.format_interrupted_restore(plan, tally), sep="\n", file=sys.stderr)
             raise

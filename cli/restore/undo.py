@@ -21,7 +21,7 @@ class UndoObstacle(StrEnum):
         "its writes exceed the retained history (history_max_events, history_max_bytes, history_retention_revisions); "
         "take a backup first with `danube-raft snapshot save`"
     )
-    LEASE = "a key that is taken from its lease returns only while that lease is alive, and never if it had a TTL"
+    LEASE = "a key that is taken from its lease returns only while that lease is alive, or with a new TTL"
     TOO_LARGE = "a current value exceeds the size limit of a write"
     COUNTER = "a restore never decreases a counter"
 

@@ -20,8 +20,7 @@ from danube_raft.client.record import LockInfo, sort_lock_queue
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Key, when
 from danube_raft.client.value import RAW
-from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseNotFound, PermissionDenied
-from danube_raft.kv.accounts import Permission
+from danube_raft.errors import DanubeRaftError, InvalidArgument, PermissionDenied
 from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.node.condition import FULL_DISK, LOW_SPACE
 from danube_raft.wire import permissions
@@ -36,7 +35,7 @@ from ..diagnostics.survey import Survey, SurveyedNode, Surveyor
 from ..diagnostics.top import SortColumn, collect_load
 from ..json_text import is_json
 from ..migrate.dump_format import Dump
-from ..migrate.key_kinds import can_return_to_lease
+from ..migrate.dump_import import parse_permissions
 from ..options import parse_duration_ms
 from ..output import format_key
 from . import dump_file, folder_delete
@@ -45,7 +44,7 @@ from .fields import Query, key_field, key_json, parse_number, record_json
 from .leases import list_leases
 from .search import search_page
 from .staleness import StalenessProbe
-from .versions import deleted_keys, list_versions, version_at
+from .versions import deleted_keys, list_versions, restore_version, version_at
 
 MAX_SURVEY_AGE_S = 1.0
 """Browser tabs share a survey that is younger than this."""
@@ -159,11 +158,7 @@ class UiApi:
 
     def _load_caller(self) -> _Caller:
         identity = self._store.whoami()
-        roles = {role: [Permission(*row) for row in grants] for role, grants in identity.get("roles", {}).items()}
-        user_permissions = EffectivePermissions(
-            identity["admin"], tuple(identity["read"]), tuple(identity["write"]), roles
-        )
-        return _Caller(identity, user_permissions)
+        return _Caller(identity, parse_permissions(identity))
 
     def _granted_paths(self, prefix: bytes) -> list[bytes] | None:
         """Return the readable key prefixes below `prefix`, or None if the user may read all of it."""
@@ -285,7 +280,9 @@ class UiApi:
     def undo_delete(self, fields: Query) -> dict[str, Any]:
         """Restore the keys below `prefix` that were deleted at `revision`."""
         revision = parse_number(fields.get("revision", ""))
-        return folder_delete.undo_delete(self._store, key_field(fields, "prefix"), revision, fields.get("ttls", ""))
+        prefix = key_field(fields, "prefix")
+        ttl_ms = _parse_ttl_ms(fields.get("ttl", ""))
+        return folder_delete.undo_delete(self._store, prefix, revision, fields.get("ttls", ""), ttl_ms)
 
     def export_folder(self, query: Query) -> dict[str, Any]:
         """The dump of the keys below `prefix`."""
@@ -295,13 +292,13 @@ class UiApi:
         """What importing `file` would do, and the revision to confirm."""
         dump = _parse_upload(fields)
         prefix = key_field(fields, "prefix")
-        return dump_file.preview_import(self._store, self._load_caller().permissions, dump, prefix)
+        return dump_file.preview_import(self._store, dump, _parse_ttl_ms(fields.get("ttl", "")), prefix)
 
     def import_file(self, fields: Query) -> dict[str, Any]:
         """Import `file`, without overwriting keys that are newer than the previewed `revision`."""
         dump = _parse_upload(fields)
         revision = parse_number(fields.get("revision", ""))
-        return dump_file.import_dump(self._store, self._load_caller().permissions, dump, revision)
+        return dump_file.import_dump(self._store, dump, _parse_ttl_ms(fields.get("ttl", "")), revision)
 
     # ---------------------------------------------------------------- keys
 
@@ -453,41 +450,26 @@ class UiApi:
         """Write the value of a key at revision `at` again, if its mod_revision is still `revision` (0: absent)."""
         key = to_key(key_field(fields, "key"))
         revision = parse_number(fields.get("revision", ""))
-        old_record = version_at(self._store, key, parse_number(fields.get("at", "")))
-        if revision:
-            current_record = self._store.get(key, consistency="linearizable")
-            if current_record is not None and current_record.lease not in (0, old_record.lease):
-                raise InvalidArgument(
-                    f"cannot restore this version: the key now belongs to another live lease ({current_record.lease}). "
-                    "To take it from that lease, run `danube-raft restore` with --include-leased"
-                )
-            step = Key(key).put(old_record.raw or b"", keep_lease=True)
-        elif not can_return_to_lease(key_bytes(key), old_record.raw or b"", old_record.lease):
-            raise InvalidArgument(
-                "cannot restore this version: the key belongs to a lock or an election, and no client would release it"
-            )
-        else:
-            step = Key(key).put(old_record.raw or b"", lease=old_record.lease)
-
-        try:
-            self._write_if_unchanged(key, revision, step)
-        except LeaseNotFound:
-            raise DanubeRaftError(
-                f"cannot restore this version: its lease {old_record.lease} has expired or was revoked"
-            ) from None
-        return {}
+        ttl_ms = _parse_ttl_ms(fields.get("ttl", ""))
+        result = restore_version(self._store, key, parse_number(fields.get("at", "")), revision, ttl_ms)
+        if result is None:
+            raise self._describe_conflict(key, revision)
+        return result
 
     def _write_if_unchanged(self, key: str | bytes, revision: int, step: Any) -> None:
         condition = Key(key).has(mod_revision=revision) if revision else Key(key).is_absent()
         if not self._store.txn(when(condition).then(step)):
-            if not revision:
-                raise DanubeRaftError(_KEY_EXISTS_MESSAGE)
-            if self._store.get(key, consistency=SESSION) is None:
-                raise DanubeRaftError(_KEY_GONE_MESSAGE)
-            raise DanubeRaftError(
-                "another client has changed this key in the meantime, so nothing was written: copy any edits, then "
-                "reload the key"
-            )
+            raise self._describe_conflict(key, revision)
+
+    def _describe_conflict(self, key: str | bytes, revision: int) -> DanubeRaftError:
+        if not revision:
+            return DanubeRaftError(_KEY_EXISTS_MESSAGE)
+        if self._store.get(key, consistency=SESSION) is None:
+            return DanubeRaftError(_KEY_GONE_MESSAGE)
+        return DanubeRaftError(
+            "another client has changed this key in the meantime, so nothing was written: copy any edits, then reload "
+            "the key"
+        )
 
     def changes(self, query: Query) -> dict[str, Any]:
         """A page of the changes below `prefix`."""

@@ -1,29 +1,36 @@
 // The actions on the open folder: export, import, and delete with its undo.
 //
 // A write first shows its preview in a modal dialog. Its result is a notice above the list, which stays until the user
-// dismisses it, so that an undo survives browsing. If the response to a write is lost, the page checks its outcome.
+// dismisses it, so that an undo survives browsing and a reload. If the response to a write is lost, the page checks
+// its outcome.
 
 import {$, button, h, paragraph, setChildren, span, table} from "./dom.js";
 import {errorMessage, formatBytes, formatCount, plural, preview, renderInlineCode} from "./format.js";
+import {askForTtl} from "./record_notes.js";
 import {callApi} from "./request.js";
 import {unhex} from "./route.js";
 
 // The list and the open key reload on this event.
 const announceChange = () => dispatchEvent(new Event("keyschange"));
 
+// The deletes whose undo this browser tab still offers. The path has the secret of one run of `danube-raft ui`.
+const UNDO_STORAGE_PREFIX = `undo ${location.pathname} `;
+
 function addNotice() {
   const element = h("div", {class: "notice", tabindex: "-1"});
-  const dismiss = () => {
-    element.remove();
-    $("find-prefix").focus();
-  };
-  return (kind, content, action) => {
+  const showNotice = (kind, content, action) => {
     // The result of an undo must appear even if the user has dismissed the notice while waiting.
     if (!element.isConnected) $("notices").prepend(element);
     element.className = `notice ${kind}`;
     setChildren(element, h("div", {}, content), action, button("Dismiss", dismiss));
     element.focus();
   };
+  const dismiss = () => {
+    element.remove();
+    showNotice.onDismiss?.();
+    $("find-prefix").focus();
+  };
+  return showNotice;
 }
 
 const unlistedNote = ({count, keys}) =>
@@ -84,7 +91,7 @@ const interruptionNote = ({interruption, unconfirmed}) =>
     `Stopped with ${plural(unconfirmed, "key")} that may not have been written: `,
     renderInlineCode(interruption),
   );
-const hasOmissions = ({skipped, users, locks, missing}) => skipped.length || users || locks || missing;
+const hasOmissions = ({skipped, missing}) => skipped.length || missing;
 const resultKind = result => (result.interruption ? "problem" : hasOmissions(result) ? "warning" : "ok");
 
 // Finds out what a write without a response has done. `check` shows its finding in the notice that it is given.
@@ -110,9 +117,19 @@ async function checkLostWrite(subject, error, check) {
   await run();
 }
 
-function offerUndo(showNotice, folder, {deleted, revision, ttls, undo_command}, confirmedCount, remark = null) {
+function offerUndo(folder, deletion, confirmedCount, remark = null, showNotice = addNotice()) {
+  const {deleted, revision, ttls, undo_command} = deletion,
+    storageKey = UNDO_STORAGE_PREFIX + revision,
+    change = {prefix_id: folder, revision: String(revision), ttls};
+  try {
+    if (deleted) sessionStorage.setItem(storageKey, JSON.stringify([folder, deletion, confirmedCount]));
+  } catch {
+    // Without room in the storage, the notice lasts until a reload. It also shows the command.
+  }
+  showNotice.onDismiss = () => sessionStorage.removeItem(storageKey);
   const folderName = () => span("data", unhex(folder));
-  const requestUndo = () => callApi("undo_delete", {}, {change: {prefix_id: folder, revision: String(revision), ttls}});
+  const requestUndo = () => callApi("undo_delete", {}, {change});
+  const undoWithTtl = () => (change.ttl = askForTtl()) && undo();
   const summary = () => paragraph("", `Deleted ${plural(deleted, "key")} in `, folderName(), ".");
   const undo = async () => {
     showNotice("note", paragraph("", `Restoring ${plural(deleted, "key")} in `, folderName(), "…"));
@@ -120,6 +137,7 @@ function offerUndo(showNotice, folder, {deleted, revision, ttls, undo_command}, 
       // A repeated undo writes only what is missing, and counts the other keys as unchanged.
       const result = await requestUndo().catch(error => (error.isUncertain ? requestUndo() : Promise.reject(error))),
         restored = formatCount(result.created + result.unchanged);
+      if (!result.interruption && !result.needs_ttl) sessionStorage.removeItem(storageKey);
       showNotice(
         resultKind(result),
         [
@@ -129,9 +147,10 @@ function offerUndo(showNotice, folder, {deleted, revision, ttls, undo_command}, 
             paragraph("", h("b", {}, "Do not compact the history"), ", because Undo needs it for the remaining keys."),
           skippedGroups(result.skipped, "not restored"),
         ],
-        result.interruption && button("Undo", undo),
+        result.interruption ? button("Undo", undo) : result.needs_ttl && button("Enter a TTL", undoWithTtl),
       );
     } catch (error) {
+      delete change.ttl;
       const doubt = error.isUncertain && paragraph("", "Undo may have restored keys. It is safe to repeat it.");
       showNotice("problem", [summary(), doubt, errorMessage(error)], button("Undo", undo));
     }
@@ -145,6 +164,11 @@ function offerUndo(showNotice, folder, {deleted, revision, ttls, undo_command}, 
   showNotice("note", [summary(), remark, shortfall, laterUndo], deleted > 0 && button("Undo", undo, {class: "first"}));
 }
 
+export function offerSavedUndos() {
+  const storageKeys = Object.keys(sessionStorage).filter(key => key.startsWith(UNDO_STORAGE_PREFIX));
+  for (const key of storageKeys.toSorted()) offerUndo(...JSON.parse(sessionStorage.getItem(key)));
+}
+
 async function deleteFolder(folder, warning = null) {
   const title = "Delete folder",
     plan = await loadInDialog(title, () => callApi("preview_delete", {prefix_id: folder}));
@@ -156,7 +180,7 @@ async function deleteFolder(folder, warning = null) {
   const check = async (showNotice, checkAgain) => {
     const result = await callApi("find_delete", {}, {change: {...change, ttls: plan.ttls}}),
       remark = paragraph("", "The response was lost, but the history shows the delete.");
-    if (result.deleted) return offerUndo(showNotice, folder, result, plan.count, remark);
+    if (result.deleted) return offerUndo(folder, result, plan.count, remark, showNotice);
     const text = ["The response to ", subject(), " was lost. The folder has not been deleted."];
     showNotice("warning", paragraph("", text), checkAgain);
   };
@@ -171,7 +195,7 @@ async function deleteFolder(folder, warning = null) {
     if (result.has_new_keys)
       return deleteFolder(folder, "Nothing was deleted, because another client has added keys. Check the new count.");
     $("dialog").close();
-    offerUndo(addNotice(), folder, result, plan.count);
+    offerUndo(folder, result, plan.count);
   };
   showDialog(
     title,
@@ -226,15 +250,14 @@ const readAsBase64 = file =>
     reader.readAsDataURL(file);
   });
 
-const omittedNotes = ({users, locks, missing}) => [
-  users > 0 && paragraph("", renderInlineCode(`${plural(users, "user")} skipped: use \`danube-raft user add\`.`)),
-  locks > 0 && paragraph("", `${plural(locks, "key")} of locks and elections skipped.`),
+const fileNotes = ({counters, missing}) => [
+  counters > 0 && paragraph("", `Counters that the import advances: ${formatCount(counters)}.`),
   missing > 0 && paragraph("warning", `The file lacks ${plural(missing, "key")}, as if it was created with --limit.`),
 ];
 const importCounts = (created, overwritten, unchanged) =>
   `${formatCount(created)} new, ${formatCount(overwritten)} overwritten, ${formatCount(unchanged)} unchanged`;
 
-const countWrites = plan => plan.created.count + plan.overwritten.count;
+const countWrites = plan => plan.created.count + plan.overwritten.count + plan.counters;
 
 function importPreview(folder, plan) {
   const {created, overwritten} = plan;
@@ -260,13 +283,13 @@ function importPreview(folder, plan) {
       ),
     created.count > 0 && disclosure(`${plural(created.count, "key")} to create`, keyList(created), !overwritten.count),
     skippedGroups(plan.skipped, "skipped"),
-    omittedNotes(plan),
+    fileNotes(plan),
   ];
 }
 
-async function importFile(folder, file, maxBytes) {
+async function importFile(folder, file, maxBytes, ttl = "") {
   const title = ["Import ", span("data", file.name)],
-    change = {prefix_id: folder, name: file.name};
+    change = {prefix_id: folder, name: file.name, ttl};
   const plan = await loadInDialog(title, async () => {
     if (file.size > maxBytes)
       throw new Error(`the file exceeds the web UI's limit of ${formatBytes(maxBytes)}: use \`danube-raft import\``);
@@ -297,13 +320,17 @@ async function importFile(folder, file, maxBytes) {
       paragraph("", "Imported ", span("data", file.name), `: ${counts}.`),
       interruptionNote(result),
       skippedGroups(result.skipped, "skipped"),
-      omittedNotes(result),
+      fileNotes(result),
     ]);
   };
   const className = plan.overwritten.count ? "danger" : "first";
+  const previewWithTtl = () => {
+    const chosenTtl = askForTtl();
+    if (chosenTtl) importFile(folder, file, maxBytes, chosenTtl);
+  };
   showDialog(
     title,
-    importPreview(folder, plan),
+    [importPreview(folder, plan), plan.needs_ttl && button("Enter a TTL", previewWithTtl)],
     writeCount ? {label: `Import ${plural(writeCount, "key")}`, className, run} : null,
   );
 }

@@ -4,8 +4,8 @@
   was created after that revision. It therefore deletes only keys that the user has confirmed.
 - An undo restores the keys that the delete's revision removed, as they were one revision earlier. It follows the rules
   of `danube-raft restore`, and leaves every key alone that was written or deleted since.
-- A key's TTL ends with the delete, and has no history. The delete therefore notes the remaining TTLs, and an undo gives
-  each of these keys a new lease for that time. The preview notes them too, in case the delete's response is lost.
+- A key's own TTL ends with the delete, and has no history. The delete therefore notes the remaining TTLs, which an undo
+  gives back. The preview notes them too, in case the delete's response is lost. For any other TTL, the user is asked.
 - The server keeps no state between the steps. The browser sends the revision and the TTLs back.
 """
 
@@ -13,39 +13,33 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from itertools import accumulate, chain
 from typing import Any
 
 from danube_raft.client.record import DELETE, Record
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Prefix, when
-from danube_raft.errors import Compacted, DanubeRaftError, InvalidArgument, Uncertain
+from danube_raft.errors import Compacted, InvalidArgument, Uncertain
 from danube_raft.kv.limits import QUOTA_BYTES_PER_VERSION
 from danube_raft.node.condition import FULL_DISK, FULL_STORE, LOW_MEMORY, LOW_SPACE, Condition
 from danube_raft.wire.arguments import COUNTERS_PREFIX, LEGACY_USERS_PREFIX, RESERVED_PREFIXES
 from danube_raft.wire.byte_key import key_bytes, to_key
 from danube_raft.wire.limits import MAX_READ_RECORDS
-from danube_raft.wire.lock_keys import ends_with_lease_id
 
 from ..key_history import retained_changes
 from ..migrate.export_source import RemainingTtls
+from ..migrate.key_kinds import find_private_leases
 from ..output import shell_quote
-from ..restore.cluster import RestoreScope, record_to_key_version
-from ..restore.plan import KeyRestore, KeyVersion, LeaseRule, RestorePlan, SkipReason, build_plan
+from ..restore.cluster import CONFLICT_REASON, RestoreScope, record_to_key_version
+from ..restore.plan import KeyRestore, KeyVersion, RestorePlan, build_plan
 from ..restore.undo import UndoObstacle, find_undo_obstacles
-from .bulk_write import CONFLICT_REASON, MAX_LISTED_KEYS, apply_plan, key_groups_json
+from .bulk_write import MAX_LISTED_KEYS, apply_plan, key_groups_json
 from .fields import key_json
 
 MAX_DELETED_KEYS = MAX_READ_RECORDS
 """The condition of the delete visits every key, and a transaction may visit no more."""
 _RESERVABLE_PREFIXES = tuple(map(str.encode, (*RESERVED_PREFIXES, COUNTERS_PREFIX, LEGACY_USERS_PREFIX)))
-_UNDO_SKIP_REASONS: Mapping[SkipReason, str] = {
-    SkipReason.EXPIRED_LEASE: "the key's lease has ended, or its lease or TTL belongs to another user",
-    SkipReason.LOCK: "the key belonged to a lock or an election, and no client would release it",
-}
-"""Replacements for the texts of `danube-raft restore` that name causes which an undo cannot have."""
 _TTL_PATTERN = re.compile(r"([0-9]{1,20}):([0-9]{1,18})")
 
 
@@ -64,9 +58,8 @@ def preview_delete(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
     records = _list_keys(store, prefix, revision)
     plan = RestorePlan([KeyRestore(version.key, None, version) for version in map(record_to_key_version, records)])
     caveats = {
-        "attached to a lease or a TTL. Deleting the key of a lock releases it. Undo restores a key with the TTL "
-        "that it had left, or with its lease if that is still alive. It restores no lock, and no key with another "
-        "user's lease or TTL unless you are an admin": [
+        "attached to a lease or a TTL. Deleting the key of a lock or an election releases it, and Undo does not "
+        "restore it. Other keys return with their lease or remaining TTL, or else Undo asks for a TTL": [
             change.key for change in plan.changes if change.current and change.current.lease
         ],
         "in a folder of counters or users. Counters and users are not deleted": [
@@ -92,16 +85,11 @@ def _list_keys(store: MetadataStore, prefix: bytes, revision: int | None = None)
     return list(chain.from_iterable(pages))
 
 
-def _read_ttls(store: MetadataStore, records: Iterable[Record]) -> dict[int, int]:
-    """The remaining milliseconds of each lease of these keys that the user may read.
-
-    A key that is named after its lease may be the leader of an election, so it must never get another lease.
-    """
+def _read_ttls(store: MetadataStore, records: list[Record]) -> dict[int, int]:
+    """The remaining milliseconds of the keys' own TTLs, by lease; 0 if the user may not read a TTL."""
     ttls = RemainingTtls(store, is_past=True)
-    leased_records = (
-        record for record in records if record.lease and not ends_with_lease_id(key_bytes(record.key), record.lease)
-    )
-    return {record.lease: ttl_ms for record in leased_records if (ttl_ms := ttls.read(record))}
+    private_leases = find_private_leases(store, records)
+    return {record.lease: ttls.read(record) or 0 for record in records if record.lease in private_leases}
 
 
 def _format_ttls(ttl_ms_by_lease: Mapping[int, int]) -> str:
@@ -152,7 +140,7 @@ def delete_folder(store: MetadataStore, prefix: bytes, preview_revision: int) ->
     if not outcome[delete_step]:
         # The current revision is another client's write, which an undo must not revert.
         return {"deleted": 0}
-    return _describe_delete(store, prefix, outcome[delete_step], outcome.revision, ttl_ms_by_lease)
+    return _describe_delete(prefix, outcome[delete_step], outcome.revision, ttl_ms_by_lease)
 
 
 def find_delete(store: MetadataStore, prefix: bytes, preview_revision: int, ttls: str) -> dict[str, Any]:
@@ -175,17 +163,10 @@ def find_delete(store: MetadataStore, prefix: bytes, preview_revision: int, ttls
     revision = max(deleted_counts)
     if any(record.cause != "request" for record in store.audit([revision]).values()):
         return {"deleted": 0}
-    return _describe_delete(store, prefix, deleted_counts[revision], revision, _parse_ttls(ttls))
+    return _describe_delete(prefix, deleted_counts[revision], revision, _parse_ttls(ttls))
 
 
-def _describe_delete(
-    store: MetadataStore, prefix: bytes, count: int, revision: int, ttl_ms_by_lease: Mapping[int, int]
-) -> dict[str, Any]:
-    """A lease that has outlived the delete belongs to a client. Its keys must not return after it has ended."""
-    # An error must not hide that the folder was deleted.
-    with suppress(DanubeRaftError):
-        alive_leases = {info.lease for info in store.lease_list()} if ttl_ms_by_lease else set()
-        ttl_ms_by_lease = {lease: ttl_ms for lease, ttl_ms in ttl_ms_by_lease.items() if lease not in alive_leases}
+def _describe_delete(prefix: bytes, count: int, revision: int, ttl_ms_by_lease: Mapping[int, int]) -> dict[str, Any]:
     return {
         "deleted": count,
         "revision": revision,
@@ -194,10 +175,11 @@ def _describe_delete(
     }
 
 
-def undo_delete(store: MetadataStore, prefix: bytes, delete_revision: int, ttls: str) -> dict[str, Any]:
+def undo_delete(store: MetadataStore, prefix: bytes, delete_revision: int, ttls: str, ttl_ms: int) -> dict[str, Any]:
     """Restore the keys with `prefix` that `delete_revision` deleted, and report those that cannot be restored.
 
     A key that has its old value and its lease or a TTL again, as after an interrupted undo, counts as unchanged.
+    `ttl_ms` is for the keys that need a TTL and have none in `ttls`.
     """
     _check_prefix(prefix)
     if delete_revision < 2:
@@ -216,7 +198,10 @@ def undo_delete(store: MetadataStore, prefix: bytes, delete_revision: int, ttls:
                 rewritten_keys.add(key)
         # If compaction has removed one of the events above, this later read of an earlier revision fails.
         old_versions = {
-            version.key: version._replace(ttl_ms=ttl_ms_by_lease.get(version.lease, 0))
+            version.key: version._replace(
+                ttl_ms=version.lease and (ttl_ms_by_lease.get(version.lease) or ttl_ms),
+                has_own_ttl=version.lease in ttl_ms_by_lease,
+            )
             for version in scope.versions_at(delete_revision - 1)
         }
     except Compacted:
@@ -233,15 +218,13 @@ def undo_delete(store: MetadataStore, prefix: bytes, delete_revision: int, ttls:
         if _is_restored(current, old_versions[current.key])
     }
 
-    alive_leases = scope.alive_leases() if any(version.lease for version in versions) else ()
-    plan = build_plan(versions, (), LeaseRule(alive_leases, is_same_cluster=True), scope.max_request_bytes)
-    skipped_keys = {_UNDO_SKIP_REASONS.get(reason, reason.value): keys for reason, keys in plan.skipped.items()}
-    result = apply_plan(scope, plan, {CONFLICT_REASON: sorted(rewritten_keys - unchanged_keys), **skipped_keys})
+    plan = build_plan(versions, (), scope.read_lease_rule(versions), scope.max_request_bytes)
+    result = apply_plan(scope, plan, {CONFLICT_REASON: sorted(rewritten_keys - unchanged_keys)})
     return {**result, "unchanged": len(unchanged_keys)}
 
 
 def _is_restored(current: KeyVersion, old: KeyVersion) -> bool:
-    return current.value == old.value and (current.lease == old.lease or bool(current.lease and old.ttl_ms))
+    return current.value == old.value and (current.lease == old.lease or bool(old.lease and current.has_own_ttl))
 
 
 def _check_prefix(prefix: bytes) -> None:

@@ -12,6 +12,7 @@ import {historyView} from "./history.js";
 import {isJson} from "./layout.js";
 import {noteWrite} from "./list.js";
 import {
+  askForTtl,
   checkWrite,
   conflictNote,
   describeEnd,
@@ -48,6 +49,11 @@ async function write(operation, change, value) {
   $("record").inert = true;
   try {
     const result = await callApi(operation, {}, {change, timeoutMs: WRITE_TIMEOUT_MS});
+    if (result.needs_ttl) {
+      const ttl = askForTtl();
+      if (ttl) return await write(operation, {...change, ttl}, value);
+      return setChildren(card.outcome, paragraph("warning", "Nothing was restored, because the key needs a TTL."));
+    }
     if (!result.is_no_json) return await finishWrite(card, attempt, SUCCESS_TEXTS[operation]);
     setChildren(
       card.outcome,

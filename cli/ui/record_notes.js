@@ -8,6 +8,9 @@ import {leaseLink} from "./route.js";
 export const SUCCESS_TEXTS = {put: "Saved.", delete: "Deleted.", restore: "Restored."};
 const END_TEXTS = {expiry: "This key has expired.", revocation: "The lease of this key was revoked."};
 
+export const askForTtl = () =>
+  prompt("A key that had a lease or a TTL must expire again. Enter its new TTL, such as 30s or 5m:")?.trim();
+
 export const revisionOf = keyInfo => keyInfo.record?.mod_revision ?? 0;
 export const hasEndedWithLease = cause => cause in END_TEXTS;
 // `cause` comes from the delete's audit record, if there is one.

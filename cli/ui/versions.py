@@ -2,11 +2,6 @@
 
 A list of versions has only previews. Each entry names a revision, `at`, at which the whole value can be read (0:
 the current one).
-
-Restoring a version is an ordinary write. It cannot move a counter back, because the store rejects every put to a
-counter, and it never grants a lease: an existing key keeps its current lease, and a deleted key returns only with its
-old lease, if that is still alive. A key that another live lease holds now is not restored, because the value would
-misrepresent the client with that lease.
 """
 
 from __future__ import annotations
@@ -22,6 +17,9 @@ from danube_raft.errors import Compacted, InvalidArgument
 
 from ..audit_records import audit_to_json, read_audit_records
 from ..key_history import retained_changes
+from ..restore.cluster import RestoreScope, RestoreTally, record_to_key_version, write_plan
+from ..restore.plan import build_plan
+from .bulk_write import list_skipped_keys, needs_ttl
 from .fields import key_json, record_json
 from .search import key_contains_text
 
@@ -81,6 +79,30 @@ def version_at(store: MetadataStore, key: str | bytes, revision: int) -> Record:
     if record is None:
         raise InvalidArgument(f"the key does not exist at revision {revision or store.revision()}")
     return record
+
+
+def restore_version(
+    store: MetadataStore, key: str | bytes, at: int, revision: int, ttl_ms: int
+) -> dict[str, Any] | None:
+    """Copy the version at revision `at`, as `danube-raft restore --exact` would. Raises the reason if it is left out.
+
+    Returns None unless the key's mod_revision is still `revision` (0: absent). `ttl_ms` is 0 until the user is asked.
+    """
+    scope = RestoreScope(store, key, exact=True)
+    version = record_to_key_version(version_at(store, key, at))
+    versions = [version._replace(ttl_ms=version.lease and ttl_ms)]
+    current_versions = list(scope.current_versions())
+    if sum(current.mod_revision for current in current_versions) != revision:
+        return None
+
+    plan = build_plan(versions, current_versions, scope.read_lease_rule(versions), scope.max_request_bytes)
+    tally = RestoreTally()
+    write_plan(scope, plan, tally, lambda _: None)
+    if needs_ttl(plan):
+        return {"needs_ttl": True}
+    for reason in (*list_skipped_keys(plan), *tally.rejected_keys.values()):
+        raise InvalidArgument(f"cannot restore this version: {reason}")
+    return None if tally.conflicting_keys else {}
 
 
 def deleted_keys(store: MetadataStore, prefixes: Iterable[str | bytes], search_text: str) -> dict[str, Any]:

@@ -79,6 +79,11 @@ def check_key(arg_name: str, value: Any) -> AnyKey | None:
     return canonical_key
 
 
+def _check_binary_key(arg_name: str, value: Any) -> None:
+    check_bytes(arg_name, value)
+    check_key(arg_name, value)
+
+
 def check_counter_name(arg_name: str, value: Any) -> None:
     """A counter name. Prefixed with `COUNTERS_PREFIX`, it forms a key that clients can read."""
     _check_text_key(arg_name, value, MAX_KEY_BYTES - len(COUNTERS_PREFIX))
@@ -311,6 +316,7 @@ check_advanced_id = integer_between(1, limits.MAX_ADVANCED_ID)
 
 check_watch_ids = array_of(check_non_negative, 0, limits.MAX_WATCH_POSITIONS, "an array of at most {} IDs")
 check_revisions = array_of(check_non_negative, 0, limits.MAX_AUDIT_REVISIONS, "an array of at most {} revisions")
+check_binary_keys = array_of(_check_binary_key, 0, limits.MAX_LISTED_KEYS, "a list of at most {} keys")
 check_lease_ids = array_of(check_lease_id, 1, limits.MAX_LEASES_PER_COMMAND, "a list of 1 to {} leases")
 check_lease_generations = array_of(
     _check_lease_generation, 0, limits.MAX_LEASES_PER_COMMAND, "a list of at most {} (lease, generation) pairs"

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Annotated, NamedTuple
 
 from danube_raft.wire import arguments, permissions
+from danube_raft.wire.byte_key import to_key
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import (
     EMPTY_PREFIX,
@@ -96,6 +97,24 @@ class LeaseConfirmOp(Operation[LeaseConfirmResult], name="lease_confirm", kind=R
     """
 
     lease: LeaseArg
+
+
+class PrivateLeasesResult(NamedTuple):
+    """For each key, the ID of its private lease, or 0."""
+
+    leases: tuple[int, ...]
+
+
+class PrivateLeasesOp(Operation[PrivateLeasesResult], name="private_leases", kind=READ):
+    """Find out which keys have their own TTL, and not the lease of a client.
+
+    Result: for each of up to 100 binary keys, the ID of its private lease, or 0 if it has none.
+    """
+
+    keys: Annotated[tuple[bytes, ...], arguments.check_binary_keys]
+
+    def required_permissions(self) -> RequiredPermissions:
+        return tuple([RequiredPermission(permissions.READ, to_key(key)) for key in self.keys])
 
 
 class LeaseRow(NamedTuple):

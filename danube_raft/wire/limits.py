@@ -39,6 +39,8 @@ MAX_ADVANCED_ID = MAX_INTEGER // 2
 """The highest ID to which the clock or a request can advance a counter at once, so that neither exhausts it."""
 MAX_IDS_PER_ALLOCATION = 1_000_000
 """IDs in one allocation from a counter."""
+MAX_LISTED_KEYS = 100
+"""The keys in one `private_leases`."""
 MAX_LEASES_PER_COMMAND = 1_000
 """Leases in one `expire` command, and in one `lease_keep_alive`."""
 MAX_TXN_OPERATIONS = 10_000

@@ -152,10 +152,12 @@ def test_dry_run_needs_the_permission_to_write(run, tmp_path, monkeypatch):
         admin.put("/a/x", 1)
         (tmp_path / "dump").write_text(run("export", "/a/").out)
         assert run("user", "add", "viewer", "--read", "*").code == 0
-        for command in (("delete", "/a/", "--prefix"), ("delete", "/a/x"), ("import", "dump")):
+        for command in (("delete", "/a/", "--prefix"), ("delete", "/a/x")):
             result = run(*command, "--dry-run", "--key-file", "viewer.key")
             assert (result.code, result.out) == (1, "")
             assert "may not" in result.err
+        result = run("import", "dump", "--dry-run", "--key-file", "viewer.key")
+        assert (result.code, "refused /a/x: you lack the permission" in result.out) == (1, True)
 
 
 def test_dry_run_lists_keys_as_text_and_warns_of_a_large_delete(run_live, store, monkeypatch):

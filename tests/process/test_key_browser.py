@@ -405,6 +405,44 @@ def test_deleted_folder_is_counted_first_and_undone(page, store):
     assert page.locator("img").count() == 0
 
 
+def test_undo_survives_a_reload_and_asks_for_an_unknown_ttl(page, store):
+    lease, notices = store.lease_grant(3_600_000), page.get_by_role("log")
+    store.put("/workers/a", b"1", lease=lease)
+    store.put_with_ttl("/workers/b", b"1", 3_600_000)
+    visit(page, "/workers/")
+    click(page, "Delete folder")
+    click(page, "Delete 2 keys")
+    expect(notices).to_contain_text("Deleted 2 keys")
+    store.lease_revoke(lease)
+    page.reload()
+    click(page, "Undo")
+    expect(notices).to_contain_text("Restored 1 of 2 keys")
+    page.once("dialog", lambda dialog: dialog.accept("5m"))
+    click(page, "Enter a TTL")
+    expect(notices).to_contain_text("Restored 2 of 2 keys")
+    assert store.lease_time_to_live(store.get("/workers/a").lease).ttl_ms == 300_000
+    page.reload()
+    expect(page.locator("#listed")).to_have_text("2 keys")
+    expect(notices).to_be_empty()
+
+
+def test_deleted_key_with_a_ttl_is_restored_with_a_new_one(page, store):
+    store.put_with_ttl("/sessions/a", b"1", 3_600_000)
+    visit(page, "/sessions/", "a")
+    page.once("dialog", lambda dialog: dialog.accept())
+    click(page, "Delete")
+    expect(page.get_by_role("alert")).to_have_text("Deleted.")
+
+    def answer(dialog):
+        dialog.accept("5m")
+
+    page.on("dialog", answer)
+    click(page, "Restore this version")
+    expect(page.get_by_role("alert")).to_have_text("Restored.")
+    page.remove_listener("dialog", answer)
+    assert store.lease_time_to_live(store.get("/sessions/a").lease).ttl_ms == 300_000
+
+
 def test_undo_stopped_by_quota_is_announced_and_resumed(page, store):
     store.put_many({f"/blobs/{number}": bytes(500_000) for number in range(8)})
     quota, notices, held_requests = store.quota(consistency="linearizable"), page.get_by_role("log"), []

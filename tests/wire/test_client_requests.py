@@ -183,6 +183,7 @@ def test_operations_have_expected_read_write_or_internal_kind():
         "get_bulk",
         "lease_confirm",
         "lock_waiter",
+        "private_leases",
         "audit",
         "revisions_before",
         "user_list",

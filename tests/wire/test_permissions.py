@@ -54,6 +54,7 @@ REQUEST_CASES = [
     (("compare_and_swap", "/key", b"/expected", b"/new"), [WRITE_KEY, READ_KEY]),
     (("lock", "/name", 7, 9, b"/value"), [on_prefix(WRITE, "/name/"), on_prefix(READ, "/name/")]),
     (("lock_waiter", "/name/", "/key"), [on_prefix(READ, "/name/")]),
+    (("private_leases", (b"/a", b"/b")), [on_key(READ, "/a"), on_key(READ, "/b")]),
     (("lock_list", "/prefix"), [on_prefix(READ, "/prefix")]),
     (("range", "/prefix", 7, b"/token"), [on_prefix(READ, "/prefix", ("", None))]),
     (("range", "", 7, b"/token", 9, True, True, True, START, END), [READ_SPAN]),

@@ -14,6 +14,7 @@ The table is built once, at startup. The checks that apply to all requests belon
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from danube_raft.node.kv_server.background.snapshot_scheduler import SnapshotService
@@ -30,6 +31,7 @@ from danube_raft.node.kv_server.data.audit_queries import AuditQueries
 from danube_raft.node.kv_server.data.lease_confirmation import LeaseConfirmation
 from danube_raft.node.kv_server.data.locks import LockService
 from danube_raft.node.kv_server.data.long_polls import LongPollService
+from danube_raft.node.kv_server.data.private_leases import find_private_leases
 from danube_raft.node.kv_server.data.reads import QueryHandler, ReadQueue, ReadService
 from danube_raft.node.kv_server.data.user_queries import UserQueries
 from danube_raft.node.kv_server.data.watches import WatchService
@@ -106,6 +108,7 @@ def build_routes(replica: Replica, services: Sequence[Service]) -> tuple[Route, 
         Route("lease_revoke", pace_deletes(writes.write)),
         Route("lease_list", writes.propose_read_heavy_write),
         Route("lease_confirm", reads.read_with_leader_time, query=lease_confirmation.confirm),
+        Route("private_leases", reads.read, query=partial(find_private_leases, replica)),
         Route("lock", locks.acquire),
         Route("lock_list", reads.read, query=locks.list_locks),
         Route("lock_waiter", reads.read, query=locks.find_waiter),

@@ -10,7 +10,6 @@ import sys
 import pytest
 
 from danube_raft import MetadataStore
-from danube_raft.errors import NoLeader
 from danube_raft.kv.users import User
 from tests.support.compatibility.release import load_release
 from tests.support.nodes.real_node import RealNode
@@ -49,8 +48,8 @@ def test_etcdctl_dump_is_imported_and_rejected_keys_are_listed(live_node, run_li
     result = run_live("import", str(file), "--skip-unsupported", "-o", "json")
     assert (result.code, result.json["imported"], result.json["without_lease_ttl"]) == (0, 305, 1)
     rejected = list(result.json["refused"].items())
-    assert [key[:11] for key, _ in rejected] == ["/fe/xxxxxxx"]
-    assert [reason.split()[-1] for _, reason in rejected] == ["bytes"]
+    assert [key[:11] for key, _ in rejected] == ["/fe/leased", "/fe/xxxxxxx"]
+    assert [reason.split()[-1] for _, reason in rejected] == ["it)", "bytes"]
     code, out, _ = run_live("import", str(file), "--lease-ttl", "50s")
     assert (code, [line[:20] for line in out.splitlines()[:2]]) == (1, ["imported: 306", "refused /fe/xxxxxxxx"])
     with MetadataStore(live_node.endpoint, raw=True) as store:
@@ -118,14 +117,10 @@ def test_import_of_full_export_skips_users_and_locks(live_node, run_live, tmp_pa
     file.write_text(dump_text(*own_records))
     result = run_live("import", str(file), "--lease-ttl", "1m")
     assert run_live("import", str(file), "--skip-unsupported").code == 0
-    assert (result.code, result.out.splitlines()) == (
-        1,
-        [
-            "imported: 3",
-            "skipped, because they are lock holders or waiters: 1",
-            "skipped, because they are users: 1; add them with `danube-raft user add`",
-        ],
-    )
+    summary, user, lock = result.out.splitlines()
+    assert (result.code, summary) == (1, "imported: 3")
+    assert user.startswith("refused /danube-raft/users/fe: ")
+    assert lock.startswith("refused /whole/lock/")
     with MetadataStore(live_node.endpoint, raw=True) as store:
         assert store.get_bulk("/whole/lock") == []
         assert [record.raw for record in store.get_prefix("/whole/line")] == [b""]
@@ -167,15 +162,14 @@ def test_export_of_an_earlier_release_is_imported(run_live, live_node, tmp_path)
     with node, node.store() as store, store.lock("/old/lock"):
         store.allocate_monotonic_id("old", 7)
         store.put("/counters/old-views", 7)
-        store.put_with_ttl("/old/2", "held", 60_000)
-        assert store.get("/old/2").lease == 2
+        store.put_with_ttl("/old/b", "held", 60_000)
         command = (sys.executable, "-m", "danube_raft_cli", "export", "--endpoints", node.endpoint)
         exported = subprocess.check_output(command, env=os.environ | node.release, cwd=tmp_path, timeout=60)
     (tmp_path / "old.json").write_bytes(exported)
     assert run_live("import", str(tmp_path / "old.json")).code == 2
     assert run_live("import", str(tmp_path / "old.json"), "--lease-ttl", "1m", "--skip-unsupported")[::2] == (0, "")
     with MetadataStore(live_node.endpoint) as store:
-        assert [(record.key, record.value) for record in store.get_prefix("/old/")] == [("/old/2", "held")]
+        assert [(record.key, record.value) for record in store.get_prefix("/old/")] == [("/old/b", "held")]
         assert (store.allocate_monotonic_id("old"), store.delete("/counters/old-views")) == (8, True)
 
 
@@ -209,42 +203,65 @@ def test_lease_id_of_another_cluster_means_nothing(run_live, live_node, tmp_path
         assert store.lease_time_to_live(store.get("/collision").lease).left_ms > 60_000
 
 
-def test_interrupted_import_leaves_no_leased_key_deleted(run_live, live_node, tmp_path, monkeypatch):
-    def fail_grant(*_):
-        raise NoLeader("the cluster is down")
-
+def test_import_leaves_a_service_that_has_registered_again(run_live, live_node, tmp_path):
     with MetadataStore(live_node.endpoint) as store:
-        store.put_many({f"/interrupted/k{number}": 1 for number in range(200)}, lease=store.lease_grant(60_000))
-        (tmp_path / "keys.json").write_text(run_live("export", "/interrupted/").out)
-        monkeypatch.setattr(MetadataStore, "lease_grant", fail_grant)
-        assert run_live("import", str(tmp_path / "keys.json"), "--lease-ttl", "1m").code != 0
-        assert store.count("/interrupted/") == 200
+        store.put("/again/a", "old", lease=store.lease_grant(60_000))
+        (tmp_path / "keys.json").write_text(run_live("export", "/again/").out)
+        store.put("/again/a", "new", lease=(lease := store.lease_grant(60_000)))
+        result = run_live("import", str(tmp_path / "keys.json"))
+        assert (result.code, "refused /again/a: the live lease of another client" in result.out) == (1, True)
+        assert (store.get("/again/a").value, store.get("/again/a").lease) == ("new", lease)
+        assert run_live("import", str(tmp_path / "keys.json"), "--include-leased").code == 0
+        assert store.get("/again/a").value == "old"
 
 
-def test_lease_that_ends_during_export_or_import_stops_neither(run_live, live_node, tmp_path, monkeypatch):
-    read_lease, grant_lease = MetadataStore.lease_time_to_live, MetadataStore.lease_grant
+def test_key_that_ends_during_the_export_is_not_imported(run_live, live_node, tmp_path, monkeypatch):
+    read_lease = MetadataStore.lease_time_to_live
     with MetadataStore(live_node.endpoint) as store:
         store.put_with_ttl("/ending/a", 1, 60_000)
         store.put_with_ttl("/ending/b", 1, 60_000)
-        store.put_with_ttl("/ending/c", 1, 30_000)
 
         def read_after_expiry(self, lease):
             store.delete("/ending/a")
             return read_lease(self, lease)
 
-        def grant_and_expire(self, ttl_ms):
-            lease = grant_lease(self, 60_000)
-            if ttl_ms <= 30_000:
-                self.lease_revoke(lease)
-            return lease
-
         monkeypatch.setattr(MetadataStore, "lease_time_to_live", read_after_expiry)
-        monkeypatch.setattr(MetadataStore, "lease_grant", grant_and_expire)
         (tmp_path / "ending.json").write_text(run_live("export", "/ending/").out)
         store.delete_prefix("/ending/")
         store.put("/ending/a", "later")
         assert run_live("import", str(tmp_path / "ending.json")).code == 0
         assert {each.key: each.value for each in store.get_prefix("/ending/")} == {"/ending/a": "later", "/ending/b": 1}
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_export_of_consul_is_imported(run_live, live_node, tmp_path, is_wrapped):
+    items = [
+        {"key": "consul/", "flags": 0, "value": ""},
+        {"key": "consul/L2E=", "flags": 0, "value": "MQ=="},
+        {"key": "consul/ü", "flags": 0, "value": "/wA="},
+        {"key": "consul/lock", "flags": 3304740253564472344, "value": ""},
+    ]
+    (tmp_path / "consul.json").write_text(json.dumps({"kvs": items} if is_wrapped else items, indent="\t"))
+    result = run_live("import", str(tmp_path / "consul.json"), "-o", "json")
+    assert (result.code, result.json["imported"], list(result.json["refused"])) == (1, 3, ["consul/lock"])
+    with MetadataStore(live_node.endpoint, raw=True) as store:
+        values = {record.key: record.raw for record in store.get_prefix("consul/")}
+        store.delete_prefix("consul/")
+    assert values == {"consul/": b"", "consul/L2E=": b"1", "consul/ü": b"\xff\0"}
+
+
+@pytest.mark.process
+def test_copy_takes_a_ttl_for_a_clients_lease_on_a_node_of_the_last_release(run, tmp_path):
+    node = RealNode(tmp_path / "data")
+    node.release = load_release("0.12.0").variables
+    with node, node.store() as store:
+        store.put_with_ttl("/a", 1, 60_000)
+        store.put_with_ttl("/b", 1, 60_000)
+        (tmp_path / "keys.json").write_text(run("export", "--endpoints", node.endpoint).out)
+        store.delete_prefix("/")
+        store.put_with_ttl("/a", 2, 60_000)
+        result = run("import", str(tmp_path / "keys.json"), "--endpoints", node.endpoint, "-o", "json")
+        assert (result.code, list(result.json["refused"]), store.get("/b").value) == (1, ["/a"], 1)
 
 
 def test_export_warns_of_ttl_that_it_cannot_read(run_live, live_node):
@@ -311,7 +328,8 @@ def test_export_output_can_be_imported(live_node, run_live, monkeypatch):
     "text",
     [
         "",
-        "[]",
+        "[1]",
+        '[{"key": "L2E=", "value": "MQ=="}]',
         "{}",
         '{"key": "/a", "value": 1}',
         '{"kvs": 1}',
@@ -324,6 +342,7 @@ def test_export_output_can_be_imported(live_node, run_live, monkeypatch):
         '{"kvs": [{"key": "L2E=", "value": "MQ==", "ttl_ms": 5}]}',
         '{"kvs": [{"key": "L2E=", "value": "MQ==", "lease": 1, "ttl_ms": -5}]}',
         '{"kvs": [{"key": "L2E=", "value": "MQ==", "counter": "false"}]}',
+        '{"kvs": [{"key": "L2E=", "value": "MQ==", "own_ttl": 1}]}',
     ],
 )
 def test_invalid_dump_is_usage_error(run, tmp_path, text):
@@ -332,13 +351,9 @@ def test_invalid_dump_is_usage_error(run, tmp_path, text):
     assert (result.code, result.out, result.err.count("\n")) == (2, "", 1)
 
 
-def test_rejected_import_write_exits_1_and_warns_of_incomplete_import(run_live, tmp_path, monkeypatch):
-    monkeypatch.setattr("danube_raft_cli.migrate.dump_format.fits_request", lambda *_: True)
+def test_rejected_import_write_is_named_and_exits_1(run_live, tmp_path, monkeypatch):
+    monkeypatch.setattr("danube_raft_cli.restore.plan.fits_request", lambda *_: True)
     file = tmp_path / "etcd.json"
     file.write_text(json.dumps({"kvs": [dump_entry(b"/rejected/large", bytes(1_600_000))]}))
-    result = run_live("import", str(file))
-    assert (result.code, "RequestTooLarge" in result.err, "the import is incomplete" in result.err) == (
-        1,
-        True,
-        True,
-    )
+    result = run_live("import", str(file), "--skip-unsupported")
+    assert (result.code, result.out.startswith("imported: 0\nrefused /rejected/large: ")) == (1, True)

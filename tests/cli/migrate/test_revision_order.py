@@ -30,21 +30,13 @@ def test_lock_waiters_are_deleted_before_the_lock_holder():
     assert [change.key for change in changes if change.value is None] == [b"job/10", b"job/20"]
 
 
-def test_import_and_reimport_preserve_create_and_mod_revision_order(run_live, live_node, tmp_path):
-    def import_and_rank(*rows):
-        kvs = [
-            {"key": base64.b64encode(key).decode(), "value": "MQ==", "lease": lease}
-            | {"create_revision": create_revision, "mod_revision": mod_revision}
-            for key, lease, create_revision, mod_revision in rows
-        ]
-        (tmp_path / "keys.json").write_text(json.dumps({"kvs": kvs}))
-        assert run_live("import", str(tmp_path / "keys.json"), "--lease-ttl", "1m").code == 0
-        with MetadataStore(live_node.endpoint, raw=True) as store:
-            records = store.get_prefix("/order/")
-        orders = [each.create_revision for each in records], [each.mod_revision for each in records]
-        return [[sorted(order).index(revision) for revision in order] for order in orders]
-
-    first, second = (b"/order/job/10", 0x10), (b"/order/job/20", 0x20)
-    queue = (QUEUE_ITEM % 1, 0, 5, 5), (QUEUE_ITEM % 2, 0, 4, 4)
-    assert import_and_rank((*first, 3, 3), (*second, 2, 9), *queue) == [[1, 0, 3, 2], [0, 3, 2, 1]]
-    assert import_and_rank((*first, 3, 3), (*second, 10, 10), *queue) == [[0, 3, 2, 1], [0, 3, 2, 1]]
+def test_file_import_preserves_the_order_of_a_queue(run_live, live_node, tmp_path):
+    kvs = [
+        {"key": base64.b64encode(QUEUE_ITEM % number).decode(), "value": "MQ==", "mod_revision": revision}
+        for number, revision in enumerate((5, 4, 9, 2))
+    ]
+    (tmp_path / "keys.json").write_text(json.dumps({"kvs": kvs}))
+    assert run_live("import", str(tmp_path / "keys.json")).code == 0
+    with MetadataStore(live_node.endpoint, raw=True) as store:
+        revisions = [record.mod_revision for record in store.get_prefix("/order/")]
+    assert [sorted(revisions).index(revision) for revision in revisions] == [2, 1, 3, 0]

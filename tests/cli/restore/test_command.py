@@ -258,15 +258,13 @@ def test_restore_tells_a_users_copy_from_an_applications_key(run, request, tmp_p
         )
 
 
-def test_resigned_etcd_candidate_does_not_return_to_its_session(run_live, store, prefix):
-    lease = store.lease_grant(3_600_000, lease=0x694D77AA9E38260F)
-    candidate, registration = f"{prefix}{lease:x}", f"{prefix}{lease}"
-    store.put_many({candidate: b"b1", registration: b"b1:80"}, lease=lease)
-    revision = str(store.revision())
+@pytest.mark.parametrize("name", ["694d77aa9e38260e", str(0x694D77AA9E38260E)], ids=["etcd", "native"])
+def test_resigned_candidate_does_not_return_to_its_lease(run_live, store, prefix, name):
+    lease = store.lease_grant(3_600_000, lease=0x694D77AA9E38260E)
+    revision = str(store.put(prefix + name, b"b1", lease=lease).revision)
     store.delete_prefix(prefix)
     result = run_live("restore", prefix, "--revision", revision, "--lease-ttl", "1m", "-y", "-o", "json")
-    assert (result.code, result.json["skipped"]) == (1, {"lock": [candidate]})
-    assert read_state(store, prefix) == {registration: (b"b1:80", lease)}
+    assert (result.code, result.json["skipped"], store.lease_revoke(lease)) == (1, {"lock": [prefix + name]}, 0)
 
 
 def test_restore_never_takes_a_leaders_key_from_its_lease(run_live, store, prefix):
@@ -276,10 +274,11 @@ def test_restore_never_takes_a_leaders_key_from_its_lease(run_live, store, prefi
         assert (list(result.json["skipped"]), store.count(prefix)) == (["lock"], 1)
 
 
-def test_permanent_key_that_keeps_a_later_ttl_fails_the_restore(run_live, store, prefix):
+def test_permanent_key_loses_a_later_ttl(run_live, store, prefix):
     revision = str(store.put(prefix + "a", b"1").revision)
     store.put_with_ttl(prefix + "a", b"1", 60_000)
-    assert run_live("restore", prefix, "--revision", revision, "-y").code == 1
+    assert run_live("restore", prefix, "--revision", revision, "-y").code == 0
+    assert read_state(store, prefix) == {prefix + "a": (b"1", 0)}
 
 
 def test_backup_does_not_revive_a_key_that_has_expired(run_live, store, prefix, tmp_path):
@@ -500,7 +499,9 @@ def test_backup_restores_keys_and_counters_in_another_cluster(run_live, store, p
     target.lease_grant(3_600_000, lease=lease)
     result = run_live("restore", prefix, "--from", backup, "-y", "--endpoints", endpoint)
     assert "another cluster" in result.err
-    assert read_state(target, prefix) == {key: entry for key, entry in modified_state.items() if not entry[1]}
+    own_ttl = target.get(prefix + "leased").lease
+    assert own_ttl not in (0, lease)
+    assert read_state(target, prefix) == modified_state | {prefix + "leased": (b"1", own_ttl)}
     run_live("restore", prefix, "--from", backup, "--revision", revision, "-y", "--endpoints", endpoint)
     assert read_state(target, prefix) == original_state
     run_live("restore", "/counters/restored", "--exact", "--from", backup, "-y", "--endpoints", endpoint)
@@ -519,8 +520,8 @@ def test_etcd_snapshot_can_be_restored_and_exported(run, other_node, tmp_path):
         key_bytes(key): value for key, value, *_ in records
     }
     assert run("restore", "", "--from", str(file), "-y", "--skip-unsupported", "--endpoints", endpoint).code == 0
-    expected = {key: (value, 0) for key, value, _, _, _, lease, _ in records if not lease}
-    assert read_state(store, "") == expected != {}
+    expected = {key: (value, bool(lease)) for key, value, _, _, _, lease, _ in records}
+    assert {key: (value, bool(lease)) for key, (value, lease) in read_state(store, "").items()} == expected != {}
 
 
 def test_exported_revision_can_be_imported(run_live, store, prefix, tmp_path):

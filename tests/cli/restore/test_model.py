@@ -37,7 +37,7 @@ class SavedBackup(NamedTuple):
     revision: int
     migration_count: int
     """The number of migrations before the backup; 0 for a file of etcd."""
-    ttl_leases: frozenset[int] = frozenset()
+    leases: frozenset[int]
 
 
 def records_to_dict(records):
@@ -149,7 +149,7 @@ class Scenario:
         # Release 0.3.0 recorded no gap, so only an update or a delete at the compaction revision reveals it.
         is_release_0_3 = rng.random() < 0.5 and not all(new and new.version == 1 for new in changes)
         model.migrate(path, compaction, drops_deletes=not is_release_0_3 and rng.random() < 0.5)
-        self.backups.append(SavedBackup(path, model.oldest, model.revision, 0))
+        self.backups.append(SavedBackup(path, model.oldest, model.revision, 0, frozenset(model.leases)))
         state = read_snapshot(path, bump_revision=False)
         directory = RecoveredDir(self._directory / f"node{self.migration_count}")
         if is_release_0_3:
@@ -167,7 +167,11 @@ class Scenario:
         assert self._run_command("snapshot", "save", path).code == 0
         self.backups.append(
             SavedBackup(
-                path, self.model.oldest, self.model.revision, self.migration_count, frozenset(self.model.ttl_leases)
+                path,
+                self.model.oldest,
+                self.model.revision,
+                self.migration_count,
+                frozenset(self.model.ttl_leases | self.model.leases),
             )
         )
 
@@ -258,16 +262,11 @@ class Scenario:
             result = self._run_command(*command, "--yes")
             assert (result.code != 0, result.out, "compacted" in result.err) == (True, "", True), options
             return
-        known_ttls = next((backup.ttl_leases for backup in self.backups if backup.path in options), ())
+        known_ttls = next((backup.leases for backup in self.backups if backup.path in options), ())
         changes, skipped = model.plan(
             target_state, prefix, is_same_cluster=is_same_cluster, known_ttls=known_ttls, **flags
         )
-        has_omissions = any(
-            key not in model.state
-            or model.state[key].value != target_state[key].value
-            or (model.state[key].lease and not target_state[key].lease)
-            for key in skipped.keys() & target_state.keys()
-        )
+        has_omissions = bool(skipped.keys() & target_state.keys())
         preview = self._run_command(*command, "--dry-run").json
         assert {key: reason for reason, keys in preview["skipped"].items() for key in encode_keys(keys)} == skipped
         assert encode_keys(preview["create"] + preview["change"] + preview["delete"]) == set(changes)
@@ -303,7 +302,7 @@ class Scenario:
                 new = changes.pop(key)
                 if new and new[1] == NEW_LEASE:
                     new = new[0], event.record.lease
-                    self.model.leases.add(event.record.lease)
+                    self.model.ttl_leases.add(event.record.lease)
                 self.model.write({key: new})
 
     def _undo(self, revision):

@@ -353,7 +353,7 @@ def test_deleted_value_can_be_restored_after_its_put_was_compacted(api, store):
     assert store.get("/ui/old").raw == b"2"
 
 
-def test_restore_keeps_live_lease_and_rejects_expired_lease(api, store):
+def test_restore_keeps_live_lease_and_asks_for_an_unknown_ttl(api, store):
     lease = store.lease_grant(60_000)
     change = {"key": "/ui/leased", "at": str(store.put("/ui/leased", b"1", lease=lease).revision)}
     api.restore(change | {"revision": str(store.put("/ui/leased", b"2", lease=lease).revision)})
@@ -362,18 +362,16 @@ def test_restore_keeps_live_lease_and_rejects_expired_lease(api, store):
     api.restore(change)
     assert store.get("/ui/leased").lease == lease
     store.lease_revoke(lease)
-    with pytest.raises(DanubeRaftError, match="has expired or was revoked"):
-        api.restore(change)
-    assert store.get("/ui/leased") is None
-    api.restore(change | {"revision": str(store.put("/ui/leased", b"3").revision)})
-    assert (store.get("/ui/leased").raw, store.get("/ui/leased").lease) == (b"1", 0)
+    assert (api.restore(change), store.get("/ui/leased")) == ({"needs_ttl": True}, None)
+    assert api.restore(change | {"ttl": "5m"}) == {}
+    assert store.lease_time_to_live(store.get("/ui/leased").lease).ttl_ms == 300_000
 
 
 def test_restore_rejects_key_now_attached_to_different_live_lease(api, store):
     old_leader, new_leader = store.lease_grant(60_000), store.lease_grant(60_000)
     old_revision = store.put("/ui/leader", b"a", lease=old_leader).revision
     revision = store.put("/ui/leader", b"b", lease=new_leader).revision
-    with pytest.raises(DanubeRaftError, match="another live lease"):
+    with pytest.raises(DanubeRaftError, match="live lease of another client"):
         api.restore({"key": "/ui/leader", "at": str(old_revision), "revision": str(revision)})
     assert store.get("/ui/leader").raw == b"b"
 
@@ -383,18 +381,18 @@ def test_restore_rejects_released_lock_key(api, store):
     key = f"/ui/lock/{lease}"
     old_revision = store.try_lock("/ui/lock", lease).token
     store.delete(key)
-    with pytest.raises(DanubeRaftError, match="belongs to a lock"):
+    with pytest.raises(DanubeRaftError, match="as in a lock"):
         api.restore({"key": key, "at": str(old_revision)})
     assert store.get(key) is None
 
 
-def test_restore_returns_registration_named_after_its_lease(api, store):
-    lease = store.lease_grant(60_000)
-    key = f"/ui/service/{lease}"
-    old_revision = store.put(key, b"host:80", lease=lease).revision
-    store.delete(key)
-    api.restore({"key": key, "at": str(old_revision)})
-    assert (store.get(key).raw, store.get(key).lease) == (b"host:80", lease)
+def test_restore_keeps_the_ttl_of_a_key_that_was_written_again(api, store):
+    old_revision = store.put_with_ttl("/ui/session", b"1", 60_000).revision
+    store.delete("/ui/session")
+    revision = store.put_with_ttl("/ui/session", b"2", 60_000).revision
+    lease = store.get("/ui/session").lease
+    assert api.restore({"key": "/ui/session", "at": str(old_revision), "revision": str(revision)}) == {}
+    assert (store.get("/ui/session").raw, store.get("/ui/session").lease) == (b"1", lease)
 
 
 def test_restore_does_not_decrease_a_counter(api, store):

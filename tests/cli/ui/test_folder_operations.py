@@ -14,11 +14,10 @@ from danube_raft.client.core.operation import build_request
 from danube_raft.errors import DanubeRaftError, InvalidArgument, PermissionDenied, Timeout, Uncertain
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.cluster_operations import AlarmOp
-from danube_raft_cli.restore.cluster import RestoreScope
+from danube_raft_cli.restore.cluster import CONFLICT_REASON, RestoreScope
 from danube_raft_cli.restore.undo import HistoryLimits
 from danube_raft_cli.ui import dump_file, folder_delete, leases
 from danube_raft_cli.ui.api import UiApi
-from danube_raft_cli.ui.bulk_write import CONFLICT_REASON
 from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.nodes.real_node import embedded_node, until
 from tests.support.suite.seeds import series
@@ -26,7 +25,7 @@ from tests.support.suite.seeds import series
 SEEDS = series(8, long=40)
 HOUR_MS = 3_600_000
 TTL = -1
-"""Stands in the model for the private lease of a key with a TTL, and for a lease that an import has granted."""
+"""Stands in the model for the private lease of a key with a TTL."""
 
 
 @pytest.fixture
@@ -162,14 +161,16 @@ def test_export_and_import_match_model(api, store, seed):
     model.write_randomly(30)
 
     def read_states():
-        return {key_bytes(record.key): (record.raw, record.lease) for record in store.get_prefix("/m/a")}
+        return model.below(b"/m/a")
 
     exported, file = read_states(), upload(api.export_folder({"prefix": "/m/a"})["text"].encode())
     model.write_randomly(30)
 
     def writable_keys():
         current = dict.fromkeys(exported, (None, 0)) | read_states()
-        return {key for key, state in exported.items() if current[key] != state and current[key][1] in (0, state[1])}
+        return {
+            key for key, state in exported.items() if current[key] != state and current[key][1] in (0, TTL, state[1])
+        }
 
     preview = api.preview_import({**file, "prefix": "/m/a/"})
     model.check()
@@ -186,9 +187,7 @@ def test_export_and_import_match_model(api, store, seed):
     assert result["unchanged"] == len(unchanged_keys)
     assert listed_keys(*result["skipped"]) == sorted(exported.keys() - written_keys - unchanged_keys)
     for key in written_keys:
-        value, lease = exported[key]
-        _, current_lease = model.keys.get(key, (None, 0))
-        model.keys[key] = value, current_lease or (lease and TTL)
+        model.keys[key] = exported[key]
     model.check()
 
 
@@ -213,8 +212,8 @@ def test_lost_delete_is_found_and_undone_with_its_ttls(api, store):
 
 def test_undo_keeps_key_written_after_its_plan(api, store, monkeypatch):
     store.put_many({"/f/a": b"old", "/f/b": b"old"})
-    result, txn_many = delete(api, "/f/"), store.txn_many
-    monkeypatch.setattr(store, "txn_many", lambda *args, **kw: (store.put("/f/a", b"new"), txn_many(*args, **kw)))
+    result, write_many = delete(api, "/f/"), store._write_many
+    monkeypatch.setattr(store, "_write_many", lambda *args: (store.put("/f/a", b"new"), write_many(*args)))
     undo = api.undo_delete(confirm(result, prefix="/f/"))
     assert [(group["reason"], listed_keys(group)) for group in undo["skipped"]] == [(CONFLICT_REASON, [b"/f/a"])]
     assert [record.raw for record in store.get_prefix("/f/")] == [b"new", b"old"]
@@ -231,14 +230,14 @@ def test_undo_after_compaction_names_backup_and_writes_nothing(api, store):
 
 def test_interrupted_undo_reports_progress_and_can_be_retried(api, store, monkeypatch):
     store.put_many({f"/f/{number}": b"1" for number in range(5)})
-    undo_request, txn_many = confirm(delete(api, "/f/"), prefix="/f/"), store.txn_many
+    undo_request, write_many = confirm(delete(api, "/f/"), prefix="/f/"), store._write_many
 
-    def fail_after_two(txns, **callbacks):
-        txn_many(islice(txns, 2), **callbacks)
+    def fail_after_two(changes, *args):
+        write_many(islice(changes, 2), *args)
         raise Timeout("no leader")
 
     with monkeypatch.context() as patch:
-        patch.setattr(store, "txn_many", fail_after_two)
+        patch.setattr(store, "_write_many", fail_after_two)
         undo = api.undo_delete(undo_request)
     assert (undo["created"], undo["unconfirmed"], undo["interruption"]) == (2, 3, "no leader")
     undo = api.undo_delete(undo_request)
@@ -324,10 +323,9 @@ def test_import_selects_the_same_keys_as_command_line(api, store, run_live, tmp_
     preview = api.preview_import(upload((tmp_path / "keys.json").read_bytes()))
     summary = json.loads(run_live("import", str(tmp_path / "keys.json"), "--skip-unsupported", "-o", "json").out)
     assert (preview["created"]["count"], summary["imported"], summary["without_lease_ttl"]) == (1, 1, 1)
-    leased, *rejected = preview["skipped"]
-    assert list(listed_keys(leased)) == [b"/f/leased"]
-    assert {key.decode(): group["reason"] for group in rejected for key in listed_keys(group)} == summary["refused"]
-    assert summary["refused"].keys() == {"", "/f/large"}
+    assert preview["needs_ttl"]
+    assert list(map(bytes.decode, listed_keys(*preview["skipped"]))) == list(summary["refused"])
+    assert summary["refused"].keys() == {"", "/f/large", "/f/leased"}
 
 
 def test_export_and_undo_command_agree_with_command_line(api, store, run_live, monkeypatch, tmp_path):
@@ -382,13 +380,14 @@ def test_invalid_or_oversized_file_is_rejected_with_its_cause(api, store, monkey
         store.delete_prefix("/f/")
 
 
-def test_import_names_counters_and_invalid_keys_that_it_skips(api, store):
+def test_import_advances_counters_and_names_the_keys_that_it_skips(api, store):
     store.allocate_monotonic_id("ids")
     values = {b"/counters/new": b"7", b"/counters/ids": b"text", b"/" * 5_000: b"1"}
     file = upload(dump_of({**values, b"/danube-raft/users/app": b"{}", b"/danube-raft/counters/new": b"{}"}))
     result = api.import_file(confirm(api.preview_import(file), **file))
-    assert (result["created"], result["overwritten"], result["users"]) == (0, 0, 1)
-    assert listed_keys(*result["skipped"]) == sorted(values)
+    assert (result["created"], result["overwritten"], result["counters"]) == (0, 0, 1)
+    assert listed_keys(*result["skipped"]) == sorted({*values, b"/danube-raft/users/app"} - {b"/counters/new"})
+    assert store.allocate_monotonic_id("new") == 8
 
 
 def test_folder_operations_respect_permissions(run, tmp_path, monkeypatch):

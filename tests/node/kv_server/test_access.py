@@ -51,7 +51,7 @@ REQUIRED_LEVEL = {
     ),
     **dict.fromkeys(
         ("get", "read_txn", "range", "get_children", "get_bulk", "watch", "watch_key", "watch_range", "watch_poll",
-         "lock_waiter", "lock_list"),
+         "lock_waiter", "lock_list", "private_leases"),
         READER,
     ),
     **dict.fromkeys(

@@ -123,6 +123,7 @@ REQUESTS: dict[str, tuple[tuple[Any, ...], tuple[Any, ...]]] = {
     "usage": ((), ()),
     "member_report": ((7, "status"), (7, "status")),
     "lease_confirm": ((5,), (5,)),
+    "private_leases": (((b"/a",),), ((b"/a",),)),
     "audit": (((2, 3),), ((2, 3),)),
     "revisions_before": ((1_700_000_000_000,), (1_700_000_000_000,)),
     "lock_waiter": (("/l/",), ("/l/", None)),

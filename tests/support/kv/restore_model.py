@@ -10,7 +10,7 @@ from danube_raft.etcd.files.bolt_writer import write_bolt
 
 TTL_S = 3_600
 NEW_LEASE = -1
-"""Stands in a plan for a lease that the restore will grant."""
+"""Stands in a plan for a TTL that the restore will set."""
 
 
 class Version(NamedTuple):
@@ -79,25 +79,31 @@ class Model:
     def plan(self, target, prefix, *, is_same_cluster, known_ttls, only_missing, include_leased):
         """The changes of a restore, as for `write`, and the reason for each skipped key.
 
-        `known_ttls` are the private leases that the source records.
+        `known_ttls` are the leases whose TTL the source records.
         """
         target, current = contents(target, prefix), contents(self.state, prefix)
-        live_leases = self.leases | self.ttl_leases if is_same_cluster else ()
         changes, skipped = {}, {}
         for key in target | current:
             old, new = target.get(key), current.get(key)
             if old == new or (only_missing and new):
                 continue
             old_lease, new_lease = old[1] if old else 0, new[1] if new else 0
-            is_lease_gone = old_lease not in (0, new_lease, *live_leases)
+            lease = old_lease
+            if old_lease and not (is_same_cluster and old_lease in {new_lease, *self.leases}):
+                lease = NEW_LEASE if old_lease in known_ttls else None
+                if new_lease in self.ttl_leases and (lease is None or old[0] == new[0]):
+                    lease = new_lease
+
+            if old and (old[0], lease) == new:
+                continue
             if key in self.lock_keys:
                 skipped[key] = "lock"
-            elif is_lease_gone and old_lease not in known_ttls:
-                skipped[key] = "expired_lease"
-            elif new_lease not in (0, old_lease) and not include_leased:
+            elif new_lease in self.leases and lease != new_lease and not include_leased:
                 skipped[key] = "other_lease"
+            elif lease is None:
+                skipped[key] = "expired_lease"
             else:
-                changes[key] = (old[0], NEW_LEASE) if is_lease_gone else old
+                changes[key] = old and (old[0], lease)
         return changes, skipped
 
     def migrate(self, path, compaction, drops_deletes):
