@@ -4,7 +4,7 @@
   intact snapshot plus all intact log entries that follow it. All of these entries are treated as committed, because it
   is unknown which of them were.
 - `node/bootstrap/surviving_state.py` writes the files of the new cluster.
-- The new cluster ID keeps the old cluster's lineage (`wire/lineage.py`), so that running clients follow the recovery.
+- The new cluster ID keeps the old cluster's lineage (`wire/lineage.py`), which clients of 0.12.0 follow.
 - Revisions jump, except in a planned move from etcd, which keeps them and the history so that etcd clients can resume.
 - The new files are complete before they replace the old files (`storage/recovered_dir.py`).
 """

@@ -5,7 +5,8 @@ state it uses, and chooses only the others. The header of any reply therefore sh
 same bootstrap as another, after any number of recoveries and from any kind of backup. Two unrelated clusters share a
 lineage with a probability of 1 in 67 million, and two recoveries an ID with 1 in 134 million.
 
-Clients follow only their own lineage (`client/core/cluster.py`). The Rust client has the same rule.
+Clients of release 0.12.0 follow any cluster of their lineage. That includes another restore of the same backup, so
+later clients read what a cluster replaces instead (`client/core/cluster.py`).
 """
 
 from __future__ import annotations

@@ -432,7 +432,7 @@ class ProcessStatus(CoreStatus, LogStatus, EtcdStatus, total=False):
 class NodeStatus(CoreStatus, total=False):
     """The result of `status`: a node's identity, Raft state and statistics.
 
-    A non-admin user receives only the keys that identify the node and its leader and show its progress. Cumulative
+    A non-admin user receives only the keys that identify the node, cluster and leader, and show progress. Cumulative
     counts and histograms restart from 0 with the node's processes.
     """
 

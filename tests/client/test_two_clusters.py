@@ -25,6 +25,7 @@ def other_node():
     """A node of a recovery of the first cluster, which has no leader yet."""
     with FakeNode() as other_node:
         other_node.cluster_id, other_node.leader = OTHER_CLUSTER_ID, 0
+        other_node.replaced_cluster_ids = (5, CLUSTER_ID)
         other_node.revision = RECOVERED_REVISION - 1
         other_node._put("/k", b'"other"', prev=False)
         yield other_node
@@ -153,6 +154,7 @@ def test_listing_never_mixes_pages_of_two_clusters(node, other_node, store):
         assert [record.value for record in listing.records] == ["other"] * 5
     other_node.script += [OK, lambda _: other_node._close_port()]
     node.cluster_id, node.revision = OTHER_CLUSTER_ID + LINEAGE_COUNT, 2 * RECOVERED_REVISION
+    node.replaced_cluster_ids = (OTHER_CLUSTER_ID, CLUSTER_ID)
     node.open_port()
     with pytest.raises(errors.ClusterIdMismatch, match="the client has switched to cluster"):
         store.get_prefix("/a/")
@@ -215,7 +217,7 @@ def test_client_rejects_unrelated_cluster_and_returns_to_its_own(node, open_stor
 
 
 def test_client_does_not_follow_stranger_during_an_election(node, other_node, store):
-    other_node.cluster_id = STRANGER_ID
+    other_node.cluster_id, other_node.replaced_cluster_ids = STRANGER_ID, ()
     store.put("/k", "mine")
     node.set_leader(0, 2)
     other_node.set_leader(NODE_ID, 2)
@@ -243,14 +245,31 @@ def test_client_does_not_return_to_replaced_cluster(node, other_node, store):
     assert store.get("/k").value == "other"
     other_node.close_port()
     node.open_port()
+    with pytest.raises(errors.ClusterIdMismatch, match="is not a recovery that replaces it"):
+        store.get("/k")
+
+
+def test_client_does_not_follow_recovery_with_lower_revision(node, other_node, store):
+    node.revision = 2 * RECOVERED_REVISION
+    store.put("/k", "mine")
+    switch_clusters(node, other_node)
     with pytest.raises(errors.ClusterIdMismatch, match="is older than the data that the client has seen"):
         store.get("/k")
 
 
-def test_client_follows_recovery_that_only_its_status_identifies(node, other_node, store, monkeypatch):
+def test_client_does_not_follow_another_restore_of_its_backup(node, other_node, store):
+    node.replaced_cluster_ids = other_node.replaced_cluster_ids = (CLUSTER_ID + 2 * LINEAGE_COUNT,)
+    store.put("/k", "mine")
+    switch_clusters(node, other_node)
+    with pytest.raises(errors.ClusterIdMismatch, match="is not a recovery that replaces it"):
+        store.get("/k")
+    node.open_port()
+    assert store.get("/k").value == "mine"
+
+
+def test_client_follows_recovery_with_unrelated_id(node, other_node, store):
     """Release 0.11.0 gives a recovered cluster an unrelated ID."""
     other_node.cluster_id = STRANGER_ID
-    monkeypatch.setattr(other_node, "_status", lambda: ({"replaced_cluster_ids": (5, CLUSTER_ID)},))
     store.put("/k", "old")
     switch_clusters(node, other_node)
     assert store.get("/k").value == "other"

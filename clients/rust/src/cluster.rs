@@ -5,8 +5,9 @@
 //! clusters reject it. Before its first request and after such a rejection, the client queries each endpoint, and
 //! `choose_cluster` applies these rules:
 //!
-//! - A client that has a cluster can use only that cluster and its recoveries. A *recovery* descends from that cluster,
-//!   and has reached the revision that the client has seen.
+//! - A client that has a cluster can use only that cluster and its recoveries. A *recovery* lists that cluster as
+//!   replaced, and has reached the revision that the client has seen. Two restores of one backup do not replace each
+//!   other, and each may lack the other's writes.
 //! - The client uses the one such cluster that has a leader. While two have a leader, or only an unusable cluster has
 //!   one, every request fails. While no cluster has a leader, the client stays.
 //! - The client starts on a node that has a leader. Its first read reflects at least the highest revision that any
@@ -18,9 +19,6 @@ use crate::endpoints::Endpoints;
 use crate::error::{Error, Reason, Result};
 use crate::session::Session;
 
-/// A recovery keeps the remainder of the cluster ID by this number. See `danube_raft/wire/lineage.py`.
-const LINEAGE_COUNT: u64 = 1 << 26;
-
 /// One endpoint's response during cluster discovery.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EndpointStatus {
@@ -28,14 +26,8 @@ pub(crate) struct EndpointStatus {
     pub cluster_id: u64,
     pub has_leader: bool,
     pub revision: u64,
-    /// Whether the node reports that its cluster has replaced the client's. A recovery by release 0.11.0 has no other
-    /// evidence, because its ID is random.
+    /// Whether the node reports that its cluster has replaced the client's.
     pub has_replaced_own_cluster: bool,
-}
-
-/// Whether one cluster is a recovery of the other, or both are recoveries of a third.
-pub(crate) fn is_same_lineage(cluster_id: u64, other_id: u64) -> bool {
-    cluster_id % LINEAGE_COUNT == other_id % LINEAGE_COUNT
 }
 
 /// Whether the client may use a cluster.
@@ -44,12 +36,11 @@ pub(crate) fn is_usable(session: &Session, cluster_id: u64, statuses: &[Endpoint
         return true;
     };
     let has_seen_revision = in_cluster(statuses, cluster_id).any(|status| status.revision >= seen_revision);
-    cluster_id == own_id || (is_descendant(own_id, cluster_id, statuses) && has_seen_revision)
+    cluster_id == own_id || (is_replacement(cluster_id, statuses) && has_seen_revision)
 }
 
-fn is_descendant(own_id: u64, cluster_id: u64, statuses: &[EndpointStatus]) -> bool {
-    is_same_lineage(own_id, cluster_id)
-        || in_cluster(statuses, cluster_id).any(|status| status.has_replaced_own_cluster)
+fn is_replacement(cluster_id: u64, statuses: &[EndpointStatus]) -> bool {
+    in_cluster(statuses, cluster_id).any(|status| status.has_replaced_own_cluster)
 }
 
 fn in_cluster(statuses: &[EndpointStatus], cluster_id: u64) -> impl Iterator<Item = &EndpointStatus> {
@@ -134,10 +125,10 @@ fn ambiguous_cluster_error(endpoints: &Endpoints, statuses: &[EndpointStatus], c
 
 fn unusable_cluster_error(own_id: u64, endpoints: &Endpoints, statuses: &[EndpointStatus], cluster_id: u64) -> Error {
     let description = describe_cluster(endpoints, statuses, cluster_id);
-    let defect = if is_descendant(own_id, cluster_id, statuses) {
+    let defect = if is_replacement(cluster_id, statuses) {
         "older than the data that the client has seen"
     } else {
-        "not a recovery of it"
+        "not a recovery that replaces it"
     };
     let message = format!(
         "this client uses cluster {own_id}, but found {description}, which is {defect}. Check that the endpoints are \
@@ -153,9 +144,10 @@ mod tests {
 
     const CLUSTER_ID: u64 = 9;
     const OTHER_CLUSTER_ID: u64 = 11;
-    const RECOVERED_ID: u64 = CLUSTER_ID + LINEAGE_COUNT;
+    /// Another restore of the same backup, whose ID has the same low bits.
+    const SIBLING_ID: u64 = CLUSTER_ID + (1 << 26);
     /// Its nodes report that it has replaced `CLUSTER_ID`.
-    const RANDOM_RECOVERED_ID: u64 = 13;
+    const RECOVERED_ID: u64 = 13;
 
     fn parse(names: &str) -> Endpoints {
         Endpoints::parse(names).unwrap()
@@ -168,7 +160,7 @@ mod tests {
             cluster_id,
             has_leader,
             revision,
-            has_replaced_own_cluster: cluster_id == RANDOM_RECOVERED_ID,
+            has_replaced_own_cluster: cluster_id == RECOVERED_ID,
         };
         choose_cluster(session, endpoints, &rows.iter().map(to_status).collect::<Vec<_>>())
     }
@@ -177,8 +169,8 @@ mod tests {
     fn client_rejects_an_unrelated_or_older_cluster_until_its_own_returns() {
         for (cluster_id, revision, defect) in [
             (OTHER_CLUSTER_ID, 50, "not a recovery"),
+            (SIBLING_ID, 50, "not a recovery"),
             (RECOVERED_ID, 6, "older"),
-            (RANDOM_RECOVERED_ID, 6, "older"),
         ] {
             let (session, endpoints) = (Session::new(), parse("a:1,b:1"));
             session.observe_revision(CLUSTER_ID, 7);

@@ -88,7 +88,7 @@ async fn default_read_sees_the_write_of_another_client_and_needs_a_quorum() {
 }
 
 #[tokio::test]
-async fn client_follows_a_recovery_but_not_an_empty_cluster() {
+async fn client_follows_only_a_recovery_that_replaces_its_cluster() {
     let mut cluster = Cluster::start(1);
     let store = cluster.client();
     let data_directory = cluster.directory.path().join("0");
@@ -122,6 +122,14 @@ async fn client_follows_a_recovery_but_not_an_empty_cluster() {
     assert!(store.allocate_id("/ids").await.unwrap() > first_id);
     let written = store.put("/a", "2").await.unwrap();
     mirror.wait_for(written.revision, WAIT_LIMIT).await.unwrap();
+
+    // A second restore of the backup lacks that write.
+    cluster.nodes[0].kill();
+    std::fs::remove_dir_all(&data_directory).unwrap();
+    cluster.recover(0, &["--from", "backup.snap"]);
+    cluster.nodes[0].restart();
+    let error = store.get("/a").await.unwrap_err();
+    assert_eq!(error.reason(), Some(Reason::ClusterIdMismatch));
 }
 
 /// Passes the endpoints to the child process that holds the lock.

@@ -6,8 +6,8 @@ clusters reject it. Before its first request, and after such a rejection, the cl
 (`leadership_poll`) and applies these rules:
 
 - Only clusters with a leader count. The client stays with the cluster of its first response until that cluster has no
-  leader and a *recovery* of it does: a cluster of its lineage (`wire/lineage.py`) whose revision is not behind the
-  client's. The client therefore never returns to a cluster that was replaced.
+  leader and a *recovery* of it does: a cluster whose status lists it as replaced, and whose revision is not behind the
+  client's. Two restores of one backup do not replace each other, and each may lack the other's writes.
 - While only other clusters have a leader, or two that the client could use, every request raises ClusterIdMismatch.
 - When the client switches clusters, it forgets the revisions of the old cluster. Writes in flight fail as Uncertain.
 - A partitioned or frozen node serves old state, in which a key may not exist yet. The client therefore starts at a node
@@ -22,7 +22,6 @@ from typing import NamedTuple
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.session import ClientSession
 from danube_raft.errors import ClusterIdMismatch
-from danube_raft.wire.lineage import is_same_lineage
 
 POLL_TIMEOUT_MS = 1_000
 """If an endpoint does not reply to the poll within this time, its cluster is unknown."""
@@ -53,14 +52,13 @@ class PollReply(NamedTuple):
 
 
 def needs_status(session: ClientSession, reply: PollReply) -> bool:
-    """Whether only the node's status can identify its cluster as a recovery. Release 0.11.0 keeps no lineage."""
-    return reply.has_leader and bool(session.cluster_id) and not is_same_lineage(session.cluster_id, reply.cluster_id)
+    """Whether the client would switch to the node's cluster if that has replaced its own."""
+    return reply.has_leader and session.cluster_id not in (0, reply.cluster_id)
 
 
 def is_related(session: ClientSession, reply: PollReply) -> bool:
-    """Whether the node's cluster has the same origin as the client's cluster, or the client has none yet."""
-    own_id = session.cluster_id
-    return not own_id or is_same_lineage(own_id, reply.cluster_id) or own_id in reply.replaced_cluster_ids
+    """Whether the node's cluster is the client's cluster or has replaced it, or the client has none yet."""
+    return session.cluster_id in (0, reply.cluster_id, *reply.replaced_cluster_ids)
 
 
 def select_cluster(session: ClientSession, endpoints: Endpoints, replies: Sequence[PollReply]) -> None:
@@ -108,7 +106,7 @@ def _build_stranger_error(
     cause = (
         "is older than the data that the client has seen"
         if is_related(session, stranger)
-        else "is not a recovery of it"
+        else "is not a recovery that replaces it"
     )
     return ClusterIdMismatch(
         f"this client uses cluster {session.cluster_id}, but found cluster {stranger.cluster_id} at "

@@ -68,6 +68,7 @@ class FakeNode:
         self.rejected_connections = 0
         """The number of connections whose access key was rejected."""
         self.cluster_id = CLUSTER_ID
+        self.replaced_cluster_ids = ()
         self.revision = 1
         self.records = {}
         self.full = full
@@ -400,6 +401,7 @@ class FakeNode:
                 "term": 1,
                 "leader_id": NODE_ID,
                 "revision": self.revision,
+                **({"replaced_cluster_ids": self.replaced_cluster_ids} if self.replaced_cluster_ids else {}),
             },
         )
 

@@ -11,7 +11,7 @@ use tokio::time::{timeout_at, Instant};
 
 use super::{time_left, Dispatcher};
 use crate::call::{Reply, CONNECT_TIMEOUT};
-use crate::cluster::{choose_cluster, is_same_lineage, is_usable, EndpointStatus};
+use crate::cluster::{choose_cluster, is_usable, EndpointStatus};
 use crate::consistency::Consistency;
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Reason, Result};
@@ -121,7 +121,7 @@ impl Dispatcher {
         };
 
         let own_id = self.session.cluster_id();
-        if own_id != 0 && status.has_leader && !is_same_lineage(own_id, status.cluster_id) {
+        if own_id != 0 && status.has_leader && status.cluster_id != own_id {
             let report = query("status")
                 .await
                 .map_or(Value::Nil, |mut reply| reply.result.next());

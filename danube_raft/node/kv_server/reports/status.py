@@ -33,6 +33,7 @@ DIAGNOSTICS_OP = "diagnostics"
 NON_ADMIN_STATUS_FIELDS: Final = (
     "node_id",
     "cluster_id",
+    "replaced_cluster_ids",
     "role",
     "leader_id",
     "term",
@@ -52,8 +53,8 @@ NON_ADMIN_STATUS_FIELDS: Final = (
     "auth_enabled",
     "auth_revision",
 )
-"""The `status` fields that non-admin users receive: enough to find the leader, to see how far this node lags, to size
-requests, and to plan a restore."""
+"""The `status` fields that non-admin users receive: enough to find the leader, to follow a recovery, to see how far
+this node lags, to size requests, and to plan a restore."""
 
 
 class StatusService(Service):
