@@ -47,7 +47,7 @@ def choose_etcd(arguments: Sequence[str]) -> RunningEtcd | None:
         return None
 
     database = _locate_data_dir(options) / "member" / DATABASE
-    if options.values or os.access(database, os.F_OK):
+    if options.values or os.access(database.parent, os.F_OK):
         return _find_owner(database)
 
     etcds = list_running_etcds()
@@ -74,7 +74,7 @@ def _find_owner(database: Path) -> RunningEtcd | None:
 def _find_etcd_of(data_dir: Path) -> RunningEtcd | None:
     """Return the etcd that uses this directory, or else its own directory of that path in this network namespace."""
     database = data_dir.absolute() / "member" / DATABASE
-    if os.access(database, os.F_OK):
+    if os.access(database.parent, os.F_OK):
         return _find_owner(database)
     for etcd in list_running_etcds():
         with suppress(OSError):

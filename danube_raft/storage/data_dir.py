@@ -53,6 +53,7 @@ from danube_raft.storage import auth_marker, cluster_key_file, durable_mark
 from danube_raft.storage.durable_mark import DurableMark, MarkFile
 from danube_raft.storage.entry_format import newer_format_error
 from danube_raft.storage.etcd_fence import DATABASE as ETCD_DATABASE
+from danube_raft.storage.etcd_fence import SNAP_FENCE
 from danube_raft.storage.files import DISK, convert_os_errors, exists, file_type, is_directory, make_private
 from danube_raft.storage.locked_dir import LockedDir
 from danube_raft.storage.ownership import is_system_or_home_dir
@@ -166,10 +167,15 @@ def locate_store(data_dir: str | Path) -> Path:
     return Path(data_dir)
 
 
+def _has_etcd_layout(member_dir: Path) -> bool:
+    """Whether the directory is etcd's `member`, before or after a swap. Raises OSError."""
+    return exists(member_dir / ETCD_DATABASE) or exists(member_dir / SNAP_FENCE)
+
+
 def _is_etcd_dir(path: Path) -> bool:
     """Whether `path` is a data directory of etcd. An unreadable directory counts if it has a default name of etcd."""
     try:
-        return exists(path / MEMBER_DIR / ETCD_DATABASE)
+        return _has_etcd_layout(path / MEMBER_DIR)
     except OSError as error:
         return isinstance(error, PermissionError) and (path.name == "default" or path.suffix == ".etcd")
 
@@ -213,7 +219,7 @@ class DataDir(LockedDir):
     def etcd_member_dir(self) -> Path | None:
         """Return etcd's directory `member` if it is the data directory, or at most two levels below. Needs no lock."""
         with self._convert_errors("open it"):
-            if exists(self.path / ETCD_DATABASE):
+            if _has_etcd_layout(self.path):
                 return self.path
             member_dir = self.path / MEMBER_DIR
             try:

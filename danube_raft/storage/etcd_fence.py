@@ -1,11 +1,15 @@
 """The fence: two entries of etcd's directory `member`, each of which makes etcd exit instead of starting there.
 
     wal/ffffffffffffffff-0000000000000000.wal/   a directory. etcd takes it for its newest WAL segment, and fails on it
-    snap/db                                      a text file. etcd and its tools fail to open it as a database
+    snap/.touch/                                 a directory with a README. etcd writes a file of that name to test
+                                                 `snap/`, before it would create an empty database there
     snap/db.etcd                                 etcd's database, unchanged. Its other files keep their names
 
 The first entry is the fence of a conversion: one atomic step creates or removes it, and etcd's files stay readable. The
-second precedes the first write to the store, so that a copy of `snap/db` never passes for a backup.
+second precedes the first write to the store. From then on nothing is named `snap/db`, because `cp -a`, `rsync` and
+`tar` would copy a file of any type, and the copy would pass for a backup.
+
+Up to release 0.12.0, the second entry was a text file `snap/db`. It still counts, until a start makes it the README.
 
 While either entry exists, etcd has not run, and a start restores the other. If both are gone, etcd may have accepted
 writes since, so the store is not served again.
@@ -29,12 +33,14 @@ DATABASE = "snap/db"
 KEPT_DATABASE = "snap/db.etcd"
 FENCE_SEGMENT = "ffffffffffffffff-0000000000000000.wal"
 WAL_FENCE = f"wal/{FENCE_SEGMENT}"
+SNAP_FENCE = "snap/.touch"
+README = f"{SNAP_FENCE}/README"
 TEXT_START = b"danube-raft runs here"
-"""The start of the text in `snap/db`."""
+"""The start of the README, and of the text file `snap/db`."""
 
 _TEXT = """\
-danube-raft runs here in the place of etcd. This file is no database and no backup.
-It keeps etcd from starting, because etcd would serve outdated data or none.
+danube-raft runs here in the place of etcd.
+This directory keeps etcd from starting, because etcd would serve outdated data or none.
 {conversion}\
 To back up the data, run `etcdctl snapshot save`.
 To return to etcd, follow docs/from-etcd/move.md in the documentation of danube-raft.
@@ -42,7 +48,7 @@ To return to etcd, follow docs/from-etcd/move.md in the documentation of danube-
 
 
 def format_text(revision: int | None = None) -> bytes:
-    """The text of `snap/db`. `revision` is the converted revision, 0 if unknown, and None without a conversion."""
+    """The text of the README. `revision` is the converted revision, 0 if unknown, and None without a conversion."""
     if revision is None:
         conversion = ""
     elif revision:
@@ -54,7 +60,7 @@ def format_text(revision: int | None = None) -> bytes:
 
 def has_fence(member_dir: Path) -> bool:
     """Whether etcd would exit."""
-    return is_directory(member_dir / WAL_FENCE) or _has_text(member_dir)
+    return is_directory(member_dir / WAL_FENCE) or is_directory(member_dir / SNAP_FENCE) or _has_text(member_dir)
 
 
 def has_etcd_data(member_dir: Path) -> bool:
@@ -104,16 +110,25 @@ def complete_fence(member_dir: Path, text: bytes, wal_dir: Path | None = None) -
     """Create the entries that are missing. Raises ConfigInvalid instead of overwriting a database."""
     check_has_no_database(member_dir)
     fence_wal(member_dir, wal_dir)
-    if not _has_text(member_dir):
-        DISK.make_directory(member_dir / "snap")
-        DISK.write_atomically(member_dir / DATABASE, (0, text))
+    if file_type(member_dir / SNAP_FENCE) == stat.S_IFREG:
+        # etcd was killed during its test.
+        DISK.unlink(member_dir / SNAP_FENCE)
+    for path in (member_dir / "snap", member_dir / SNAP_FENCE):
+        DISK.make_directory(path)
+
+    has_text = _has_text(member_dir)
+    if not exists(member_dir / README):
+        DISK.write_atomically(member_dir / README, (0, (member_dir / DATABASE).read_bytes() if has_text else text))
+    if has_text:
+        DISK.unlink(member_dir / DATABASE)
+        sync_directory(member_dir / "snap")
 
 
 def check_has_no_database(member_dir: Path) -> None:
     """Raise ConfigInvalid if etcd or an operator has put a database behind the fence."""
     if _has_database(member_dir):
         raise ConfigInvalid(
-            f"{member_dir / DATABASE} was replaced, but the node does not read that file. To serve the node's data, "
+            f"{member_dir / DATABASE} was created after the swap, but the node does not read that file. To serve the node's data, "
             "move the file away. To restore a snapshot or to return to etcd, follow docs/from-etcd/move.md"
         )
 

@@ -116,7 +116,7 @@ def test_old_directory_opens_after_crash_at_any_step(node, monkeypatch, state, f
         assert result["cluster.key"] == (b"key" if data == b"written" else b"key for current")
         assert list_contents(result).count(b"outdated") == list_contents(old_image).count(b"outdated")
         if "member.etcd" in old_image:
-            assert b"at revision 42" in result["member"]["snap"]["db"]
+            assert b"at revision 42" in result["member"]["snap"][".touch"]["README"]
             node.return_to_etcd()
             assert node.read_etcd_files() == ETCD_FILES
 

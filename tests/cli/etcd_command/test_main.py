@@ -111,4 +111,4 @@ def test_node_starts_on_empty_member_dir_like_etcd(tmp_path):
     (member / "snap").mkdir(parents=True)
     with running_node(tmp_path, *url_flags(client_port, peer_port)):
         until(lambda: read_quota(client_port), "the node to serve", START_S)
-    assert (member / "snap" / "db").is_file()
+    assert (member / "snap/.touch/README").is_file()

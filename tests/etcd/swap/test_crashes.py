@@ -54,7 +54,8 @@ def check_recovery(node, image, role):
     assert node.read_served_data() == expected_data
     result = read_image(node.path)
     member = result["member"]
-    assert f"at revision {REVISION}".encode() in member["snap"]["db"]
+    assert f"at revision {REVISION}".encode() in member["snap"][".touch"]["README"]
+    assert "db" not in member["snap"]
     assert (member["snap"]["db.etcd"], member["wal"]["0.wal"]) == (b"current", b"current log")
     assert (result["notes.txt"], result["cluster.key"]) == (b"mine", b"key for current")
     assert not {"converting", "store", "fence", "cluster.key"} & {*member, *member["danube-raft"]}

@@ -11,7 +11,7 @@ from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.storage.etcd_fence import WAL_FENCE
 from tests.support.etcd.conversion_node import ETCD_FILES, ConversionNode, can_etcd_start
-from tests.support.storage.directory_recorder import read_image, write_image
+from tests.support.storage.directory_recorder import DirectoryRecorder, read_image, write_image
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def restore_from_tar(node):
 def test_random_operator_actions_match_the_model(node, seed):
     generator, data, outdated_data = random.Random(seed), b"written", []
     for step in range(20):
-        action = generator.choice(("write", "link", "tar", "delete database", "delete WAL", "return to etcd"))
+        action = generator.choice(("write", "link", "tar", "delete .touch", "delete WAL", "return to etcd"))
         if action == "write":
             write(node, data := b"write %d" % step)
         elif action == "link":
@@ -66,9 +66,9 @@ def test_random_operator_actions_match_the_model(node, seed):
             outdated_data.append(data)
             (node.member_dir / "snap/db").write_bytes(data := b"etcd %d" % step)
         else:
-            run_shell(node, "rm member/snap/db" if action == "delete database" else "rm -r member/wal")
+            run_shell(node, "rm -r member/snap/.touch" if action == "delete .touch" else "rm -r member/wal")
         assert node.serve() == data
-        run_shell(node, f"test -d member && test -s member/snap/db && test -d member/{WAL_FENCE}")
+        run_shell(node, f"test ! -e member/snap/db && test -d member/snap/.touch && test -d member/{WAL_FENCE}")
         member = read_image(node.member_dir)
         assert [member[f"danube-raft.{n + 1}"]["log"]["data"] for n in range(len(outdated_data))] == outdated_data
 
@@ -110,8 +110,8 @@ def test_node_that_waited_for_its_seeds_is_still_a_new_member(node):
         ("rm -r member/danube-raft", "is missing"),
         ("rm -r member/danube-raft/*", "is missing"),
         ("rm -r member/snap member/wal", "may be outdated"),
-        ("echo another database > member/snap/db", "was replaced"),
-        ("mv member/snap/db.etcd member/snap/db", "was replaced"),
+        ("echo another database > member/snap/db", "was created after the swap"),
+        ("mv member/snap/db.etcd member/snap/db", "was created after the swap"),
         ("cp -r member/danube-raft/* .", "either may be the current one"),
     ],
 )
@@ -145,7 +145,37 @@ def test_restored_member_dir_replaces_the_store(node):
     assert node.serve() == b"current"
 
 
-def test_copy_of_the_database_file_is_rejected_as_a_backup(node):
+@pytest.mark.parametrize("command", ["cp {} ../copy", "cp -a {} ../copy", "tar -cf ../copy {}"])
+def test_copy_of_the_database_file_fails(node, command):
+    with pytest.raises(subprocess.CalledProcessError):
+        run_shell(node, command.format("member/snap/db"))
+
+
+def write_fence_of_0_12_0(node):
+    run_shell(node, "mv member/snap/.touch/README member/snap/db && rmdir member/snap/.touch")
+
+
+def test_text_file_of_0_12_0_is_replaced_despite_crashes(node):
+    expected_files = node.read_etcd_files()
+    write_fence_of_0_12_0(node)
+    run_shell(node, "rm -r member/wal/f*")
+    with DirectoryRecorder(node.path) as recorder:
+        assert node.serve() == b"written"
+    for image in recorder.images:
+        assert not can_etcd_start(image)
+        node.load(image)
+        assert node.serve() == b"written"
+        assert node.read_etcd_files() == expected_files
+
+
+def test_touch_file_of_a_killed_etcd_is_no_fence(node):
+    node.load({"member": ETCD_FILES | {"snap": {"db": b"current", ".touch": b""}}})
+    assert node.serve() == b"current"
+    assert (node.member_dir / "snap/.touch").is_dir()
+
+
+def test_text_file_of_0_12_0_is_rejected_as_a_backup(node):
+    write_fence_of_0_12_0(node)
     with pytest.raises(Corrupt, match="holds no data; take a backup with `etcdctl snapshot save`"):
         load_native_or_etcd_snapshot(node.member_dir / "snap/db")
 

@@ -78,11 +78,14 @@ def check_fence(host, version):
     for arguments in (("status",), ("restore", "--data-dir", scratch, "--skip-hash-check")):
         command = [etcd_program(version, "etcdutl"), "snapshot", *arguments, database]
         assert subprocess.run(command, capture_output=True, timeout=START_S, check=False).returncode != 0
-    for hidden_path in (None, member / "wal", database):
+    for hidden_path in (None, member / "wal", member / "snap/.touch"):
         if hidden_path:
             hidden_path.rename(member / "hidden")
         host.start(etcd_program(version))
         assert host.process.wait(START_S) != 0
+        if hidden_path == member / "snap/.touch":
+            # etcd creates an empty database before it reads the WAL.
+            database.unlink(missing_ok=True)
         if hidden_path:
             (member / "hidden").replace(hidden_path)
         assert hash_files(member) == files

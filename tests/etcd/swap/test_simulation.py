@@ -163,7 +163,7 @@ def test_member_that_alone_returned_to_etcd_rejoins(world):
     host = world.hosts[0]
     host.return_to_etcd()
     converge(world)
-    assert "whose revision it does not know" in (host.member_dir / "snap" / "db").read_text()
+    assert "whose revision it does not know" in (host.member_dir / "snap/.touch/README").read_text()
 
 
 def test_outdated_store_blocks_members_with_newer_data(world):

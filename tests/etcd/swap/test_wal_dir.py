@@ -10,8 +10,15 @@ import pytest
 from danube_raft.errors import ConfigInvalid, Corrupt
 from danube_raft.etcd.files.member_dir import inspect_member_dir
 from danube_raft.launch.stored_addresses import read_stored_addresses
-from danube_raft.storage.etcd_fence import FENCE_SEGMENT, TEXT_START
-from tests.support.etcd.conversion_node import ETCD_FILES, FAILING_SOURCE, SOURCE, STOPPED_FOLLOWER, ConversionNode
+from danube_raft.storage.etcd_fence import FENCE_SEGMENT
+from tests.support.etcd.conversion_node import (
+    ETCD_FILES,
+    FAILING_SOURCE,
+    SOURCE,
+    STOPPED_FOLLOWER,
+    ConversionNode,
+    has_snap_fence,
+)
 from tests.support.etcd.etcd_raft_model import ClusterModel
 from tests.support.storage.directory_recorder import DirectoryRecorder, read_image, write_image
 from tests.support.suite.seeds import sample, series
@@ -28,7 +35,7 @@ def node(tmp_path, monkeypatch):
 
 
 def can_etcd_start(image):
-    return FENCE_SEGMENT not in image["disk"] and not image["member"]["snap"].get("db", b"").startswith(TEXT_START)
+    return FENCE_SEGMENT not in image["disk"] and not has_snap_fence(image["member"])
 
 
 def follow_remedy(node, cause):

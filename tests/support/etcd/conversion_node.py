@@ -16,7 +16,7 @@ from danube_raft.etcd.swap import phase
 from danube_raft.launch import start
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.storage.converted_dir import ConvertedDir
-from danube_raft.storage.etcd_fence import TEXT_START, WAL_FENCE
+from danube_raft.storage.etcd_fence import SNAP_FENCE, TEXT_START, WAL_FENCE
 from danube_raft.storage.files import DISK
 from danube_raft.wire.entry import BootstrapRecord
 from tests.support.storage.directory_recorder import read_image, write_image
@@ -31,7 +31,12 @@ def can_etcd_start(image):
     member = image.get("member", {})
     if isinstance(member, bytes) or Path(WAL_FENCE).name in member.get("wal", {}):
         return False
-    return not member.get("snap", {}).get("db", b"").startswith(TEXT_START)
+    return not has_snap_fence(member)
+
+
+def has_snap_fence(member):
+    snap = member.get("snap", {})
+    return isinstance(snap.get(".touch"), dict) or snap.get("db", b"").startswith(TEXT_START)
 
 
 class ConversionNode:
@@ -81,6 +86,7 @@ class ConversionNode:
     def return_to_etcd(self):
         """The guide's commands."""
         (self.member_dir / WAL_FENCE).rmdir()
+        shutil.rmtree(self.member_dir / SNAP_FENCE, ignore_errors=True)
         if (self.member_dir / "snap/db.etcd").exists():
             (self.member_dir / "snap/db.etcd").replace(self.member_dir / "snap/db")
 

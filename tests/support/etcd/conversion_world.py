@@ -6,6 +6,7 @@ in the assertions are those of the invariants in `danube_raft/etcd/swap/__init__
 """
 
 import os
+import shutil
 from dataclasses import replace
 
 from danube_raft.config import Config
@@ -18,7 +19,7 @@ from danube_raft.etcd.swap.offer import Offer
 from danube_raft.node.boot import Identity, reply_to_prepare_init
 from danube_raft.node.handler import FromPeer
 from danube_raft.storage.converted_dir import ConvertedDir
-from danube_raft.storage.etcd_fence import DATABASE, KEPT_DATABASE, WAL_FENCE, has_fence
+from danube_raft.storage.etcd_fence import DATABASE, KEPT_DATABASE, SNAP_FENCE, WAL_FENCE, has_fence
 from danube_raft.wire import peer
 from danube_raft.wire.entry import unpack_configuration
 from tests.support.stepped.bootstrap_world import STARTUP_MS, BootstrapWorld, CrashError, Host
@@ -135,6 +136,7 @@ class ConversionHost(Host):
         assert not self.up
         if self.is_fenced:
             (self.member_dir / WAL_FENCE).rmdir()
+            shutil.rmtree(self.member_dir / SNAP_FENCE, ignore_errors=True)
             if (self.member_dir / KEPT_DATABASE).exists():
                 (self.member_dir / KEPT_DATABASE).replace(self.member_dir / DATABASE)
         self.identity, self.initialised = None, False

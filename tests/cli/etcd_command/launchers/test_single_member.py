@@ -28,7 +28,7 @@ def test_compose_service_with_only_variables_becomes_healthy(deployment):
     await_health_check(host)
     deployment.assert_all_hosts_are_listed_as_voters()
     deployment.assert_restart_as_danube_raft_keeps_state(await_health_check)
-    assert (host.directory / f"{host.name}.etcd" / "member" / "snap" / "db").is_file()
+    assert (host.directory / f"{host.name}.etcd" / "member/snap/.touch/README").is_file()
 
 
 def test_compose_service_with_single_dashes_and_tuning_becomes_healthy(deployment):
