@@ -447,9 +447,10 @@ def test_plan_of_two_is_dropped_if_one_is_lost(index):
     world = BootstrapWorld(14, 2, [10, 20])
     start_all(world)
     assert world.run(lambda: bool(world.completed_clusters), BOOTSTRAP_TIMEOUT_MS)
-    world.completed_clusters.clear()
     replace_disk(world.hosts[index], 40)
-    assert await_single_cluster(world) == {40, world.hosts[1 - index].node_id}
+    assert world.run(world.have_all_joined, BOOTSTRAP_TIMEOUT_MS)
+    (cluster_id,) = {host.cluster_id for host in world.hosts}
+    assert world.completed_clusters[cluster_id] == {40, world.hosts[1 - index].node_id}
 
 
 def test_member_without_its_agreement_joins_without_a_plan():

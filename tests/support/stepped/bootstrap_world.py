@@ -253,12 +253,19 @@ class BootstrapWorld:
             self._agreed_ids[record.cluster_id].add(host.node_id)
             return
 
-        remaining_ids = members & {other.node_id for other in self.hosts}
+        present_ids = {other.node_id for other in self.hosts}
+        remaining_ids = members & present_ids
         assert remaining_ids <= self._agreed_ids[record.cluster_id], "a plan is complete without a member's agreement"
         for cluster_id, others in self.completed_clusters.items():
-            assert cluster_id == record.cluster_id or not remaining_ids & others, "two clusters share a member"
+            # A plan of two is dropped if one member is lost, because it cannot run without the other.
+            was_dropped = len(others) == 2 and not others <= present_ids and not self._has_joined(cluster_id)
+            is_disjoint = was_dropped or not remaining_ids & others
+            assert cluster_id == record.cluster_id or is_disjoint, "two clusters share a member"
         self.completed_clusters[record.cluster_id] = members
         self._complete_ids[record.cluster_id].add(host.node_id)
+
+    def _has_joined(self, cluster_id):
+        return any(host.cluster_id == cluster_id for host in self.hosts)
 
     def check_join(self, host):
         """No node joins before a majority of the members is complete."""
