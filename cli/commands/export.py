@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency
-from ..migrate.omissions import SKIP_OPTION, SkipUnsupportedOption, fail_for_omissions
+from ..copying.omissions import SKIP_OPTION, SkipUnsupportedOption, fail_for_omissions
 from ..options import Settings, parse_key_argument, with_settings
 from ..output import print_line, warn
 from ..progress import ProgressBar
@@ -18,7 +18,7 @@ from ..restore.past_state import Backup, BackupOption, RevisionOption, explain_r
 from ..snapshot_source import IdentityOption
 
 if TYPE_CHECKING:
-    from ..migrate.dump_format import ExportedKey
+    from ..copying.dump_format import ExportedKey
 
 MIN_KEYS_FOR_PROGRESS_BAR = 10_000
 """An export of fewer keys is too quick for a progress bar."""
@@ -50,7 +50,7 @@ def export(
     """
     from danube_raft.wire.byte_key import key_bytes
 
-    from ..migrate.export_source import read_exported_keys
+    from ..copying.export_source import read_exported_keys
 
     if backup is not None:
         source = Backup(backup, revision, identity)
@@ -67,7 +67,7 @@ def export(
 
 def _print_dump(keys: Iterator[ExportedKey], cluster_id: int, fetch_total_key_count: Callable[[], int]) -> None:
     """Print the listing. Nothing is printed if the first page fails."""
-    from ..migrate.dump_format import format_dump
+    from ..copying.dump_format import format_dump
 
     progress = ProgressBar("exporting", unit="keys")
     no_ttl_count = 0

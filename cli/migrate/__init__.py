@@ -1,4 +1,4 @@
-"""`danube-raft import`: loads keys from a dump (`dump_format.py`) or from a running etcd (`live_import.py`).
+"""`danube-raft import`: loads keys from a file (`file_import.py`) or from a running etcd (`live_import.py`).
 
-Start reading at `command.py`. A dump is written by the planner of `restore/`, and `export` shares its format.
+Start reading at `command.py`. `copying/` has the format of the files, and the planner.
 """

@@ -9,6 +9,7 @@ from typing import Annotated, NoReturn
 import typer
 
 from ..confirmation import DryRunOption
+from ..copying.omissions import IncludeLeasedOption, SkipUnsupportedOption, fail_for_omissions
 from ..exit_codes import FAILED
 from ..options import (
     Settings,
@@ -21,7 +22,6 @@ from ..options import (
 from ..output import fail
 from ..progress import ProgressBar
 from ..snapshot_source import IdentityOption, staged_input
-from .omissions import IncludeLeasedOption, SkipUnsupportedOption, fail_for_omissions
 
 
 @with_settings(timeout="30s")
@@ -73,7 +73,7 @@ def import_(
     """
     from danube_raft.errors import InvalidArgument
 
-    from . import dump_format
+    from ..copying import dump_format
     from .file_import import ImportOptions, run_import
 
     if from_etcd is not None:

@@ -16,8 +16,8 @@ from danube_raft.wire import features
 from danube_raft.wire.arguments import COUNTERS_PREFIX, LEGACY_USERS_PREFIX, RESERVED_PREFIXES
 from danube_raft.wire.byte_key import has_prefix
 
+from ..copying.key_kinds import find_counters
 from ..output import Format, format_key, key_to_json, print_line, show, warn
-from .key_kinds import find_counters
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore

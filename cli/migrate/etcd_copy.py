@@ -13,10 +13,16 @@ from danube_raft.client.transaction import Key
 from danube_raft.errors import InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge, TooManyOperations
 from danube_raft.wire.byte_key import key_bytes, to_key
 
+from ..copying.revision_order import (
+    MAX_BATCH_STEPS,
+    KeyChange,
+    ordering_group,
+    plan_order_preserving_writes,
+    split_into_batches,
+)
+from ..copying.write_limits import rejection_reason
 from ..output import format_key
 from .import_record import RECORD_PREFIX, ImportRecord
-from .revision_order import MAX_BATCH_STEPS, KeyChange, ordering_group, plan_order_preserving_writes, split_into_batches
-from .write_limits import rejection_reason
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -9,6 +9,7 @@ import base64
 from collections.abc import Iterator
 from contextlib import closing
 
+from ..copying.revision_order import KeyChange
 from .etcd_client import EtcdClient
 from .etcd_server import (
     COMPACTED,
@@ -20,7 +21,6 @@ from .etcd_server import (
     Message,
     decode_bytes_field,
 )
-from .revision_order import KeyChange
 
 RANGE = EtcdMethod("/etcdserverpb.KV/Range", "kv/range")
 WATCH = EtcdMethod("/etcdserverpb.Watch/Watch", "watch")

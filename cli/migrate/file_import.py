@@ -11,16 +11,16 @@ from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import to_key
 
+from ..copying.cluster import CONFLICT_REASON, RestoreScope, RestoreTally, write_plan
+from ..copying.dump_format import Dump
+from ..copying.dump_import import plan_import
+from ..copying.omissions import SKIP_OPTION, fail_for_omissions
+from ..copying.plan import RestorePlan, SkipReason
 from ..exit_codes import FAILED
 from ..options import Settings
 from ..output import column_headers, escape_controls, format_key, show, warn, warn_if_incomplete
 from ..progress import ProgressBar
-from ..restore.cluster import CONFLICT_REASON, RestoreScope, RestoreTally, write_plan
-from ..restore.plan import RestorePlan, SkipReason
 from .dry_run import show_changes
-from .dump_format import Dump
-from .dump_import import plan_import
-from .omissions import SKIP_OPTION, fail_for_omissions
 
 _FIELD_BY_REASON = {SkipReason.EXPIRED_LEASE: "without_lease_ttl", SkipReason.LOCK: "locks", SkipReason.USER: "users"}
 

@@ -32,8 +32,8 @@ from .user_copy import UserCopy
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
 
+    from ..copying.revision_order import KeyChange
     from ..options import Settings
-    from .revision_order import KeyChange
 
 POLL_INTERVAL_S = 1.0
 """Interval between two checks of etcd's revision."""

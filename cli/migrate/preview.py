@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from danube_raft.client.transaction import Key
 from danube_raft.wire.byte_key import has_prefix, key_bytes, to_key
 
+from ..copying.revision_order import KeyChange, split_into_batches
+from ..copying.write_limits import rejection_reason
 from ..output import format_key
 from .dry_run import RESERVED_KEY_MESSAGE, check_steps, find_reserved_keys, show_changes
 from .etcd_copy import KEY_REJECTIONS
 from .etcd_source import EtcdSource
 from .import_record import RECORD_PREFIX, ImportRecord
 from .live_import import reject_own_cluster
-from .revision_order import KeyChange, split_into_batches
 from .user_copy import UserCopy
-from .write_limits import rejection_reason
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore

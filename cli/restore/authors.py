@@ -19,8 +19,8 @@ from ..key_history import retained_changes
 if TYPE_CHECKING:
     from danube_raft.client.record import AuditRecord
 
-    from .cluster import RestoreScope
-    from .plan import RestorePlan
+    from ..copying.cluster import RestoreScope
+    from ..copying.plan import RestorePlan
 
 
 class Author(NamedTuple):

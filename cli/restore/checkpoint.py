@@ -20,8 +20,8 @@ from tempfile import NamedTemporaryFile
 
 import msgpack
 
+from ..copying.plan import KeyVersion
 from ..output import warn
-from .plan import KeyVersion
 
 _FORMAT_VERSION = 1
 _CHECKSUM_BYTES = 32

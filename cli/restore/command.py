@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from ..confirmation import DryRunOption, YesOption
-from ..migrate.omissions import IncludeLeasedOption, SkipUnsupportedOption
+from ..copying.omissions import IncludeLeasedOption, SkipUnsupportedOption
 from ..options import (
     Settings,
     option_without_env,

@@ -23,7 +23,7 @@ from .point_in_time import PointInTime, select_point_in_time
 if TYPE_CHECKING:
     from danube_raft.client.record import Record
 
-    from ..migrate.dump_format import ExportedKey
+    from ..copying.dump_format import ExportedKey
 
 RevisionOption = Annotated[
     int | None,
@@ -117,8 +117,8 @@ class Backup:
 
     def exported_keys(self, prefix: str | bytes) -> Iterator[ExportedKey]:
         """Yield the records whose key starts with `prefix`, with the TTLs that remained when the backup was taken."""
-        from ..migrate.dump_format import ExportedKey
-        from ..migrate.key_kinds import may_be_counter
+        from ..copying.dump_format import ExportedKey
+        from ..copying.key_kinds import may_be_counter
 
         for record in self.records(prefix):
             has_counter_form = may_be_counter(record.key, record.raw or b"", record.lease)

@@ -10,11 +10,11 @@ from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import to_key
 
 from ..audit_records import audit_to_json, format_audit_cells
+from ..copying.cluster import RestoreTally
+from ..copying.plan import KeyRestore, KeyVersion, RestoreAction, RestorePlan
+from ..copying.undo import UndoObstacle
 from ..output import escape_controls, format_duration, format_key, format_table, format_value, key_to_json, truncate
 from .authors import Author
-from .cluster import RestoreTally
-from .plan import KeyRestore, KeyVersion, RestoreAction, RestorePlan
-from .undo import UndoObstacle
 
 MAX_LISTED_KEYS = 10
 """Keys listed per action or reason. `--dry-run` lists all keys."""

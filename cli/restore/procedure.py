@@ -15,9 +15,12 @@ from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.wire.byte_key import key_bytes
 
 from ..confirmation import confirm_changes
+from ..copying.cluster import RestoreScope, RestoreTally, record_to_key_version, write_plan
+from ..copying.key_kinds import user_record_key
+from ..copying.omissions import fail_for_omissions
+from ..copying.plan import KeyVersion, RestorePlan, SkipReason, build_plan
+from ..copying.undo import find_undo_obstacles
 from ..exit_codes import FAILED
-from ..migrate.key_kinds import user_record_key
-from ..migrate.omissions import fail_for_omissions
 from ..options import Settings
 from ..output import Format, fail, format_key, print_line, show_json, warn, warn_if_incomplete
 from ..progress import ProgressBar
@@ -25,11 +28,8 @@ from ..timestamps import format_time
 from . import preview
 from .authors import summarize_authors
 from .checkpoint import Checkpoint, find_checkpoint_revision
-from .cluster import RestoreScope, RestoreTally, record_to_key_version, write_plan
 from .past_state import Backup, explain_revision_errors
-from .plan import KeyVersion, RestorePlan, SkipReason, build_plan
 from .point_in_time import PointInTime, select_point_in_time
-from .undo import find_undo_obstacles
 
 
 class RestoreOptions(NamedTuple):

@@ -29,13 +29,13 @@ from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
 from danube_raft.wire.client import SESSION
 from danube_raft.wire.status import CLIENT_CONNECTIONS
 
+from ..copying.dump_format import Dump
+from ..copying.dump_import import parse_permissions
 from ..diagnostics.checks import LEVELS, CheckResult, run_checks
 from ..diagnostics.election_log import merge_election_events
 from ..diagnostics.survey import Survey, SurveyedNode, Surveyor
 from ..diagnostics.top import SortColumn, collect_load
 from ..json_text import is_json
-from ..migrate.dump_format import Dump
-from ..migrate.dump_import import parse_permissions
 from ..options import parse_duration_ms
 from ..output import format_key
 from . import dump_file, folder_delete

@@ -12,8 +12,8 @@ from typing import Any
 
 from danube_raft.errors import DanubeRaftError
 
-from ..restore.cluster import CONFLICT_REASON, RestoreScope, RestoreTally, write_plan
-from ..restore.plan import RestoreAction, RestorePlan, SkipReason
+from ..copying.cluster import CONFLICT_REASON, RestoreScope, RestoreTally, write_plan
+from ..copying.plan import RestoreAction, RestorePlan, SkipReason
 from .fields import key_json
 
 MAX_LISTED_KEYS = 100

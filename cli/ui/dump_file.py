@@ -18,12 +18,12 @@ from danube_raft.errors import InvalidArgument
 from danube_raft.offline import archive
 from danube_raft.wire.byte_key import to_key
 
-from ..migrate.dump_format import Dump, format_dump, parse_dump
-from ..migrate.dump_import import plan_import
-from ..migrate.export_source import read_exported_keys
+from ..copying.cluster import CONFLICT_REASON, RestoreScope
+from ..copying.dump_format import Dump, format_dump, parse_dump
+from ..copying.dump_import import plan_import
+from ..copying.export_source import read_exported_keys
+from ..copying.plan import RestorePlan
 from ..output import shell_quote
-from ..restore.cluster import CONFLICT_REASON, RestoreScope
-from ..restore.plan import RestorePlan
 from .bulk_write import MAX_LISTED_KEYS, apply_plan, key_groups_json, list_skipped_keys, needs_ttl
 from .fields import key_json, value_json
 

@@ -27,13 +27,13 @@ from danube_raft.wire.arguments import COUNTERS_PREFIX, LEGACY_USERS_PREFIX, RES
 from danube_raft.wire.byte_key import key_bytes, to_key
 from danube_raft.wire.limits import MAX_READ_RECORDS
 
+from ..copying.cluster import CONFLICT_REASON, RestoreScope, record_to_key_version
+from ..copying.export_source import RemainingTtls
+from ..copying.key_kinds import find_private_leases
+from ..copying.plan import KeyRestore, KeyVersion, RestorePlan, build_plan
+from ..copying.undo import UndoObstacle, find_undo_obstacles
 from ..key_history import retained_changes
-from ..migrate.export_source import RemainingTtls
-from ..migrate.key_kinds import find_private_leases
 from ..output import shell_quote
-from ..restore.cluster import CONFLICT_REASON, RestoreScope, record_to_key_version
-from ..restore.plan import KeyRestore, KeyVersion, RestorePlan, build_plan
-from ..restore.undo import UndoObstacle, find_undo_obstacles
 from .bulk_write import MAX_LISTED_KEYS, apply_plan, key_groups_json
 from .fields import key_json
 

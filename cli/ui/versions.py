@@ -16,9 +16,9 @@ from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import Compacted, InvalidArgument
 
 from ..audit_records import audit_to_json, read_audit_records
+from ..copying.cluster import RestoreScope, RestoreTally, record_to_key_version, write_plan
+from ..copying.plan import build_plan
 from ..key_history import retained_changes
-from ..restore.cluster import RestoreScope, RestoreTally, record_to_key_version, write_plan
-from ..restore.plan import build_plan
 from .bulk_write import list_skipped_keys, needs_ttl
 from .fields import key_json, record_json
 from .search import key_contains_text

@@ -234,6 +234,7 @@ NATIVE_CASES = (
     Case("lease-renewals", lambda c: [native("lease_keep_alive", c.leases)], caller_count=1_000),
     Case("lease-lists", lambda _: [native("lease_list", KEYS_LEASE)], caller_count=1_000),
     Case("lease-confirmations", lambda _: [native("lease_confirm", KEYS_LEASE)], caller_count=3_000),
+    Case("private-leases", lambda _: [native("private_leases", [name_key(number).encode() for number in range(100)])]),
     Case(
         "lease-revocations",
         lambda c: [

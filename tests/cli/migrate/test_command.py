@@ -352,7 +352,7 @@ def test_invalid_dump_is_usage_error(run, tmp_path, text):
 
 
 def test_rejected_import_write_is_named_and_exits_1(run_live, tmp_path, monkeypatch):
-    monkeypatch.setattr("danube_raft_cli.restore.plan.fits_request", lambda *_: True)
+    monkeypatch.setattr("danube_raft_cli.copying.plan.fits_request", lambda *_: True)
     file = tmp_path / "etcd.json"
     file.write_text(json.dumps({"kvs": [dump_entry(b"/rejected/large", bytes(1_600_000))]}))
     result = run_live("import", str(file), "--skip-unsupported")

@@ -8,11 +8,11 @@ from contextlib import closing
 import pytest
 
 from danube_raft import MetadataStore
+from danube_raft_cli.copying.revision_order import KeyChange
 from danube_raft_cli.migrate import etcd_copy, live_import
 from danube_raft_cli.migrate.etcd_server import EtcdRequestError
 from danube_raft_cli.migrate.etcd_source import EtcdSource
 from danube_raft_cli.migrate.lease_copy import LeaseCopy
-from danube_raft_cli.migrate.revision_order import KeyChange
 from danube_raft_cli.progress import ProgressBar
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import embedded_node, until

@@ -11,7 +11,7 @@ import pytest
 from danube_raft import MetadataStore
 from danube_raft.errors import InvalidArgument
 from danube_raft.kv.users import User
-from danube_raft_cli.migrate import export_source
+from danube_raft_cli.copying import export_source
 from tests.support.nodes.real_node import embedded_node
 from tests.support.suite.seeds import series
 

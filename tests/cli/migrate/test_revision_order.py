@@ -4,7 +4,7 @@ import base64
 import json
 
 from danube_raft import MetadataStore
-from danube_raft_cli.migrate.revision_order import KeyChange, plan_order_preserving_writes, split_into_batches
+from danube_raft_cli.copying.revision_order import KeyChange, plan_order_preserving_writes, split_into_batches
 
 QUEUE_ITEM = b"/order/queue/17000000000000000%02d"
 

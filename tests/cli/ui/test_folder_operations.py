@@ -14,8 +14,8 @@ from danube_raft.client.core.operation import build_request
 from danube_raft.errors import DanubeRaftError, InvalidArgument, PermissionDenied, Timeout, Uncertain
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.cluster_operations import AlarmOp
-from danube_raft_cli.restore.cluster import CONFLICT_REASON, RestoreScope
-from danube_raft_cli.restore.undo import HistoryLimits
+from danube_raft_cli.copying.cluster import CONFLICT_REASON, RestoreScope
+from danube_raft_cli.copying.undo import HistoryLimits
 from danube_raft_cli.ui import dump_file, folder_delete, leases
 from danube_raft_cli.ui.api import UiApi
 from tests.support.credentials.cluster_keys import ClusterKeys

@@ -5,7 +5,7 @@
 - Each change carries the `mod_revision` that the plan saw. It is written only if the key still has that revision.
 - A key that the live lease of another client has now is neither changed nor deleted, unless the operator requests it.
   A key's own TTL is no such lease. Nor does a lease ID of another cluster name a lease here.
-- The holders and waiters of locks and elections are never written (`migrate/key_kinds.py`). A created one would lead
+- The holders and waiters of locks and elections are never written (`key_kinds.py`). A created one would lead
   without its client's knowledge, and a deleted one would release a lock that a client still holds.
 - A key that had a lease returns to that lease while it is alive, and otherwise gets its own TTL. It never becomes
   permanent, so it is skipped if the TTL is unknown.
@@ -22,8 +22,8 @@ from typing import NamedTuple
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.limits import MAX_ADVANCED_ID
 
-from ..migrate.key_kinds import COUNTER_VALUE_PATTERN, is_named_after_lease
-from ..migrate.write_limits import fits_request, rejection_reason
+from .key_kinds import COUNTER_VALUE_PATTERN, is_named_after_lease
+from .write_limits import fits_request, rejection_reason
 
 _COUNTERS_PREFIX = COUNTERS_PREFIX.encode()
 _COUNTER_MARKS_PREFIX = COUNTER_MARKER_KEYS_PREFIX.encode()

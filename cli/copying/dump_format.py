@@ -32,8 +32,8 @@ from danube_raft.wire.limits import MAX_INTEGER
 
 from ..json_text import parse_input_json
 from ..output import compact_json
-from ..restore.plan import KeyVersion
 from .key_kinds import counter_mark_key, may_be_counter, user_record_key
+from .plan import KeyVersion
 from .write_limits import rejection_reason
 
 if TYPE_CHECKING:

@@ -26,11 +26,11 @@ from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseNotFound, 
 from danube_raft.wire.byte_key import AnyKey, key_bytes, next_key, prefix_end, to_key
 from danube_raft.wire.key_operations import CompareAndSwapOp
 
-from ..migrate.key_kinds import find_counters, find_private_leases, reveals_counter, user_record_key
-from ..migrate.revision_order import is_queue_item
-from ..migrate.write_limits import read_request_limit
+from .key_kinds import find_counters, find_private_leases, reveals_counter, user_record_key
 from .plan import KeyRestore, KeyVersion, LeaseRule, RestoreAction, RestorePlan, SkipReason, plan_counter_restore
+from .revision_order import is_queue_item
 from .undo import HistoryLimits
+from .write_limits import read_request_limit
 
 KEYS_PER_PAGE = 2_000
 CONFLICT_REASON = "another client has written the key in the meantime"

@@ -1,4 +1,4 @@
-"""Plans the import of a dump, for the command line and the web UI. `restore/plan.py` has the rules."""
+"""Plans the import of a dump, for the command line and the web UI. `plan.py` has the rules."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.wire import permissions
 from danube_raft.wire.byte_key import to_key
 
-from ..restore.cluster import RestoreScope
-from ..restore.plan import RestorePlan, SkipReason, build_plan
+from .cluster import RestoreScope
 from .dump_format import Dump
+from .plan import RestorePlan, SkipReason, build_plan
 
 
 class ImportPlan(NamedTuple):
