@@ -6,8 +6,8 @@ import pytest
 
 from danube_raft import MetadataStore
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
-from tests.etcd.api.calls import call, call_ok, download, login, start_call
-from tests.etcd.api.single_servers import await_port
+from tests.etcd.api.calls import call, download, login, start_call
+from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.nodes.real_cluster import RealCluster
 
 pytestmark = pytest.mark.process
@@ -54,18 +54,20 @@ def check_etcd_port(address, tokens, file):
         assert "blob" not in call(address, "Maintenance/Snapshot", {}, metadata=metadata)
 
 
-def test_survivor_serves_copies_also_after_restart(tmp_path, warm_cli):
-    with RealCluster(tmp_path, etcd=True, **SETTINGS) as cluster:
+def test_survivor_serves_copies_also_after_restart(tmp_path, warm_cli, monkeypatch):
+    keys = ClusterKeys(tmp_path / "cluster.key")
+    keys.write_admin(tmp_path / "admin.key")
+    monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(tmp_path / "admin.key"))
+    with RealCluster(tmp_path, etcd=True, cluster_key_file=keys.path, **SETTINGS) as cluster:
         survivor, *lost_nodes = cluster.nodes
         address, endpoints = survivor.environment["DANUBE_RAFT_ETCD_LISTEN"], ",".join(cluster.endpoints)
-        await_port(address)
         with MetadataStore(survivor.endpoint, timeout_ms=30_000) as store:
             store.put_many(dict.fromkeys([*KEYS, "/a/gone"], 1).items())
             store.delete("/a/gone")
             for name in ("root", "app"):
                 store.create_user(name, f"{name}pw")
             store.grant_role("root", "root")
-        call_ok(address, "Auth/AuthEnable", {})
+            store.enable_auth()
         tokens = {name: login(address, name) for name in ("root", "app")}
         for node in lost_nodes:
             node.kill_all()

@@ -50,6 +50,7 @@ def test_insecure_exposed_node_rejects_enabling_auth(tmp_path, expose):
 
 def test_exposed_node_does_not_start_on_auth_enabled_data(tmp_path):
     node, recovered = RealNode(tmp_path / "data"), RealNode(tmp_path / "recovered")
+    node.endpoint = f"unix:{node.data_dir}/run/clients"
     snapshot_path = str(tmp_path / "saved.snap")
     with node, node.store() as store:
         add_root(store)
@@ -85,7 +86,7 @@ def test_exposed_node_exits_if_log_replay_shows_auth_is_enabled(tmp_path, expose
 
 
 def test_exposed_node_starts_if_auth_was_disabled_again(tmp_path, expose):
-    with embedded_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
+    with embedded_node(tmp_path / "data", client_listen="local") as node, MetadataStore(node.endpoint) as store:
         add_root(store)
         store.enable_auth()
         store.disable_auth()

@@ -108,6 +108,7 @@ def etcd_outputs(url, token):
 def test_no_output_contains_a_secret(tmp_path):
     etcd, health = (f"127.0.0.1:{port}" for port in free_ports(2))
     node = RealNode(tmp_path / "data", etcd_listen=etcd, health_listen=health, log_level="debug", slow_request_ms=1)
+    node.endpoint = f"unix:{node.data_dir}/run/clients"
     client = {"env": os.environ | {"DANUBE_RAFT_ENDPOINTS": node.endpoint}, "text": False}
     with node, node.store(raw=True) as store:
         until(lambda: reported_leader(etcd), "the etcd port")
@@ -141,7 +142,7 @@ def test_no_output_contains_a_secret(tmp_path):
         node.stop()
     outputs.append(node.log_path.read_bytes())
     for line in (
-        'admin change: op="auth_enable" outcome="done" user="" host="127.0.0.1" api="native"',
+        'admin change: op="auth_enable" outcome="done" user="" host="local" api="native"',
         'admin change: op="user_create" name="app" outcome="done" user="" host="127.0.0.1" api="etcd"',
         f'may not change users or roles: admin permission is required" {APP_SENDER}',
     ):

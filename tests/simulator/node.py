@@ -220,7 +220,9 @@ class Node:
         snapshot_files = SnapshotFiles(self._open_snapshot_dir(), Counter(), read_only=self.read_only)
         create_job = make_job_factory(self._rng, self._background_jobs, lambda: self.has_slow_background_jobs)
         kv_server_class = OldKvServer if self.old_feature_level else ObservedKvServer
-        self._kv_server = kv_server_class(boot_info._replace(keys=env.keys), Counter(), snapshot_files, create_job)
+        # Without a cluster key, only a Unix socket serves the native clients after the login workload's `auth_enable`.
+        kv_boot_info = boot_info._replace(keys=env.keys, config=replace(config, client_listen="local"))
+        self._kv_server = kv_server_class(kv_boot_info, Counter(), snapshot_files, create_job)
         if self.old_feature_level:
             self._kv_server.max_feature_level = self.old_feature_level
         self._kv_server.on_snapshot_loaded = self._on_snapshot_loaded

@@ -450,7 +450,7 @@ class KvServer(Handler):
         """Serve, queue or reject a request. Returns False instead if it must wait for memory (`check_space`)."""
         try:
             rejection = self.admission.check(request)
-            if request.key:
+            if request.key or self.replica.machine.users.accounts.is_enabled:
                 self.access.check(request)
             if rejection is not None:
                 self.admission.check_can_write()

@@ -153,7 +153,7 @@ class Replica:
 
     def respond(self, request: ClientRequest, result: WireArray) -> None:
         """Respond to a request at the current revision, or reject it if its sender has lost the permission."""
-        if request.key:
+        if request.key or self.machine.users.accounts.is_enabled:
             try:
                 self.authorize(request)
             except DanubeRaftError as error:

@@ -17,9 +17,9 @@ NAME = "app ü@example"
 
 @pytest.fixture
 def endpoint(tmp_path, monkeypatch):
-    """A node without a cluster key."""
+    """A node without a cluster key. Its Unix socket also serves while authentication is enabled."""
     monkeypatch.chdir(tmp_path)
-    with embedded_node(tmp_path / "data") as node:
+    with embedded_node(tmp_path / "data", client_listen="local") as node:
         yield node.endpoint
 
 

@@ -7,7 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.etcd.api.calls import call, call_ok, login
+from tests.etcd.api.gateway import post_json
 from tests.support.etcd.real_etcd_versions import installed_program
+from tests.support.nodes.real_node import until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
@@ -51,22 +54,27 @@ def test_patroni_with_password_survives_leader_failure(cluster):
     with cluster.store(timeout_ms=1_000 * CLIENT_TIMEOUT_S) as store, ExitStack() as stack:
         store.add_role("patroni")
         store.grant_permission("patroni", "readwrite", "/service/", prefix=True)
-        for name in ("root", "patroni"):
-            store.create_user(name, "secret")
+        for name, password in (("root", "rootpw"), ("patroni", "secret")):
+            store.create_user(name, password)
             store.grant_role(name, name)
+        leader_address = cluster.leader().config.etcd_listen
+        member_ids = {each: post_json(each, "maintenance/status")["header"]["member_id"] for each in cluster.addresses}
         store.enable_auth()
+        # Without a cluster key, only the etcd ports serve from now on.
+        root, survivor_address = login(leader_address, "root"), leader_address
         try:
             client = stack.enter_context(subprocess.Popen(command_line, text=True, **pipes))
             stack.callback(client.kill)
             first_line = client.stdout.readline().split()
             assert first_line, client.stderr.read()
             killed_node = cluster.nodes[cluster.addresses.index(first_line[1])]
-            store.transfer_leadership(killed_node.config.raft_address)
+            call_ok(leader_address, "Maintenance/MoveLeader", {"targetID": member_ids[first_line[1]]}, root)
+            survivor_address = next(address for address in cluster.addresses if address != first_line[1])
             cluster.kill(killed_node)
             stack.callback(cluster.start, killed_node)
-            cluster.leader()
+            until(lambda: "code" not in call(survivor_address, "KV/Range", {"key": b"a"}, metadata=root), "a leader")
             output, errors = client.communicate("\n", CLIENT_TIMEOUT_S)
         finally:
             # The fixture queries the etcd ports without a token.
-            store.disable_auth()
+            call_ok(survivor_address, "Auth/AuthDisable", {}, root)
     assert (output, client.returncode) == ("done\n", 0), errors

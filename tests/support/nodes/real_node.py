@@ -26,7 +26,7 @@ PROCESSES = ("log-writer", "consensus", "kv-server")
 def embedded_node(data_dir, threads=True, **settings):
     """A node embedded in this process, on free ports. It is not started yet."""
     client, raft = (f"127.0.0.1:{port}" for port in free_ports(2))
-    return Node(data_dir=str(data_dir), client_listen=client, raft_listen=raft, threads=threads, **settings)
+    return Node(data_dir=str(data_dir), raft_listen=raft, threads=threads, **({"client_listen": client} | settings))
 
 
 def until(condition, description, wait_s=WAIT_S):

@@ -1,6 +1,7 @@
 """Authentication and authorization of client requests.
 
-A node with a cluster key checks every request. A node without one checks only requests from clients of the etcd port.
+A client that presents no credentials is served only while authentication is disabled. Without a cluster key, that is
+every client of the TCP client port. On a Unix socket, the permissions of the data directory stand for credentials.
 
 A connection authenticates once, but permissions can change while it is open. Each request is therefore checked twice
 against the current state:
@@ -66,7 +67,7 @@ MAX_LISTED_PATHS = 5
 
 FULL_ACCESS_USER = User(admin=True, read=("*",), write=("*",))
 ADMIN_CREDENTIAL = UserCredential("", "", EffectivePermissions(admin=True))
-"""The owner of an admin's access key, or any client if the cluster has no cluster key."""
+"""The owner of an admin's access key, or any client that a node without a cluster key serves."""
 NO_ACCESS_USER = User()
 MEMBER_CREDENTIAL = UserCredential("", "", EffectivePermissions())
 NO_CREDENTIALS_PLACEHOLDER_KEY = "~none"
@@ -74,6 +75,11 @@ NO_CREDENTIALS_PLACEHOLDER_KEY = "~none"
 UNKNOWN_USER: Final = "\0unknown"
 """All keys without an owner count as this user. Compare it by identity."""
 MAX_CACHED_CALLERS: Final = 1_000
+_NO_CLUSTER_KEY_MESSAGE = (
+    "authentication is enabled, and the client port cannot identify clients without a cluster key. Use the etcd port, "
+    "or run `danube-raft key new` and restart all nodes with cluster_key_file. To run commands such as `auth disable` "
+    "without a key, restart this node with `client_listen: local`, and pass --data-dir"
+)
 _UNAUTHENTICATED_MESSAGES = {
     None: (
         "unknown access key: it was removed or belongs to another cluster, or the name in the certificate matches no "
@@ -115,6 +121,7 @@ class Access(Service):
         self._admin_keys = frozenset[str]() if keys is None else keys.admin_keys
         self._client_port_keys = () if keys is None else keys.client_port_keys
         config = replica.config
+        self._is_client_port_anonymous = keys is None and config.has_client_port
         self.tokens = Tokens(
             replica.identity.cluster_id, keys, config.etcd_token_ttl_ms, renews_on_use=config.etcd_token_renewal
         )
@@ -313,6 +320,9 @@ class Access(Service):
 
     def check(self, request: ClientRequest) -> None:
         """Raise Unauthenticated or PermissionDenied unless the current state permits the request."""
+        is_anonymous = self._is_client_port_anonymous and not request.is_internal
+        if is_anonymous and self._replica.machine.users.accounts.is_enabled:
+            raise self._record_denial("unauthenticated", Unauthenticated(_NO_CLUSTER_KEY_MESSAGE, NO_CREDENTIALS))
         key_owner = self.find_key_owner(request.key) or self.authenticate(request.key)
         if key_owner.permissions.admin:
             return
