@@ -128,8 +128,8 @@ def check_has_no_database(member_dir: Path) -> None:
     """Raise ConfigInvalid if etcd or an operator has put a database behind the fence."""
     if _has_database(member_dir):
         raise ConfigInvalid(
-            f"{member_dir / DATABASE} was created after the swap, but the node does not read that file. To serve the node's data, "
-            "move the file away. To restore a snapshot or to return to etcd, follow docs/from-etcd/move.md"
+            f"{member_dir / DATABASE} was created after the swap, but the node does not read that file. To serve the "
+            "node's data, move the file away. To restore a snapshot or to return to etcd, follow docs/from-etcd/move.md"
         )
 
 

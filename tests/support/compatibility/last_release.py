@@ -31,7 +31,18 @@ TEST_REWRITES = {
     r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n",
 }
 """Patterns and replacements for the release's tests, which forbid new public names, and may use internal modules."""
-EXCEPTIONS = {}
+EXCEPTIONS = {
+    ("0.12.0", "python"): {
+        f"tests/client/test_two_clusters.py::{name}": "its fake recovery replaces no cluster, so following is unsafe"
+        for name in (
+            "test_client_switches_to_other_cluster_when_current_one_has_no_leader",
+            "test_write_in_flight_is_uncertain_after_cluster_switch",
+            "test_listing_never_mixes_pages_of_two_clusters",
+            "test_mirror_switches_from_leaderless_cluster_to_cluster_with_leader",
+            "test_client_does_not_return_to_replaced_cluster",
+        )
+    }
+}
 """By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,
 or the path of a Python file."""
 
