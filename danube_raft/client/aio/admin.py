@@ -551,6 +551,7 @@ class AsyncAdminStore(AsyncStoreBase):
     async def enable_auth(self) -> None:
         """Enable authentication on the etcd port, which then requires a password or a client certificate.
 
+        Without a cluster key, a node's TCP client port then rejects every request, even `disable_auth`.
         Waits until every member has confirmed a feature level that supports authentication.
 
         Raises:
