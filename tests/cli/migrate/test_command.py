@@ -203,6 +203,14 @@ def test_lease_id_of_another_cluster_means_nothing(run_live, live_node, tmp_path
         assert store.lease_time_to_live(store.get("/collision").lease).left_ms > 60_000
 
 
+def test_equal_lease_id_of_another_cluster_takes_no_key_from_its_client(run_live, live_node, tmp_path):
+    with MetadataStore(live_node.endpoint) as store:
+        store.put("/equal-id", "target", lease=(lease := store.lease_grant(60_000)))
+        entry = dump_entry(b"/equal-id", b"1") | {"lease": lease, "ttl_ms": 60_000}
+        (tmp_path / "other.json").write_text(json.dumps({"kvs": [entry], "cluster_id": 7}))
+        assert (run_live("import", str(tmp_path / "other.json")).code, store.get("/equal-id").value) == (1, "target")
+
+
 def test_import_leaves_a_service_that_has_registered_again(run_live, live_node, tmp_path):
     with MetadataStore(live_node.endpoint) as store:
         store.put("/again/a", "old", lease=store.lease_grant(60_000))
