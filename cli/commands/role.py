@@ -211,6 +211,7 @@ def enable(settings: Settings) -> None:
     """Enable authentication on the etcd port.
 
     Clients must then present a password or a certificate. The user root must exist and have the role root.
+    A node without a cluster key then rejects every request on its client port.
     The command waits until every member has confirmed the feature level, and names the missing members if it times out.
     """
     with settings.store() as store:

@@ -9,10 +9,11 @@ Every change of the plan ends up in the `RestoreTally`: as done, as a conflict, 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain
+from os.path import commonprefix
 
 from danube_raft.client.core import comparison, operation
 from danube_raft.client.core.backlog import BulkBacklog
@@ -25,6 +26,7 @@ from danube_raft.config import Config
 from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge
 from danube_raft.wire.byte_key import AnyKey, key_bytes, next_key, prefix_end, to_key
 from danube_raft.wire.key_operations import CompareAndSwapOp
+from danube_raft.wire.lineage import is_same_lineage
 
 from .key_kinds import find_counters, find_private_leases, reveals_counter, user_record_key
 from .plan import KeyRestore, KeyVersion, LeaseRule, RestoreAction, RestorePlan, SkipReason, plan_counter_restore
@@ -101,8 +103,13 @@ class RestoreScope:
         for page in [self._read_exact_key(None)] if self.exact else self._read_pages():
             yield from self._classify(page)
 
-    def current_versions_of(self, keys: Iterable[bytes]) -> Iterator[KeyVersion]:
+    def current_versions_of(self, keys: Collection[bytes]) -> Iterator[KeyVersion]:
         """Yield the current version of each of these keys that exists, in the given order."""
+        # A first import finds no key, and one count shows that.
+        prefix = commonprefix(list(keys)) or b""  # noqa: RUF071 -- keys are no paths
+        with suppress(PermissionDenied):
+            if not self.store.count(to_key(prefix), consistency="linearizable"):
+                return iter(())
         return self._classify(list(filter(None, self.store.get_many(map(to_key, keys), consistency="linearizable"))))
 
     def _read_exact_key(self, revision: int | None) -> list[Record]:
@@ -147,14 +154,19 @@ class RestoreScope:
         return HistoryLimits(max_events, self.status.get("history_max_bytes", defaults.history_max_bytes))
 
     def read_lease_rule(
-        self, source: Iterable[KeyVersion], is_same_cluster: bool = True, include_leased: bool = False
+        self, source: Iterable[KeyVersion], cluster_id: int | None = None, include_leased: bool = False
     ) -> LeaseRule:
-        """The rule for copying these keys. A lease counts as alive only if this user may attach keys to it."""
+        """The rule for copying keys from the cluster with this ID (0: unknown), by default from this cluster.
+
+        A lease counts as alive only if this user may attach keys to it.
+        """
+        own_id = self.status["cluster_id"]
         alive_leases: set[int] = set()
-        if is_same_cluster and any(version.lease for version in source):
+        if cluster_id in (None, own_id) and any(version.lease for version in source):
             with suppress(PermissionDenied):
                 alive_leases = {info.lease for info in self.store.lease_list()}
-        return LeaseRule(alive_leases, is_same_cluster, include_leased)
+        is_related = cluster_id is None or (cluster_id != 0 and is_same_lineage(cluster_id, own_id))
+        return LeaseRule(alive_leases, is_related, include_leased)
 
 
 def write_plan(scope: RestoreScope, plan: RestorePlan, tally: RestoreTally, on_progress: Callable[[int], None]) -> None:

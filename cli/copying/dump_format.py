@@ -67,8 +67,8 @@ class Dump:
     """Access keys and permissions are valid only in their own cluster."""
     missing_key_count: int = 0
     """Keys that are included in `count` but were cut off by --limit."""
-    cluster_id: object = None
-    """The cluster that has issued the lease IDs, if the file names it."""
+    cluster_id: int = 0
+    """The cluster that has issued the lease IDs, or 0 if the file does not name it."""
     may_have_counters: bool = True
 
     def classify(self, version: KeyVersion, reserved_values: Mapping[str | bytes, bytes]) -> None:
@@ -153,7 +153,7 @@ def parse_dump(data: bytes, file: str, empty_values: bool) -> Dump:
     kvs = document.get("kvs", [])
     dump = Dump(
         missing_key_count=_count_missing_keys(document, len(kvs)),
-        cluster_id=document.get("cluster_id"),
+        cluster_id=cluster_id if type(cluster_id := document.get("cluster_id")) is int else 0,
         may_have_counters=not (is_from_consul or "header" in document),
     )
     decode = _decode_consul_entry if is_from_consul else _decode_entry

@@ -42,7 +42,7 @@ def plan_import(scope: RestoreScope, dump: Dump, ttl_ms: int = 0, include_leased
             rejected_keys[key] = "you lack the permission to read and write the key"
 
     current_versions = scope.current_versions_of([version.key for version in versions])
-    lease_rule = scope.read_lease_rule(versions, dump.cluster_id == scope.status["cluster_id"], include_leased)
+    lease_rule = scope.read_lease_rule(versions, dump.cluster_id, include_leased)
     plan = build_plan(versions, current_versions, lease_rule, scope.max_request_bytes)
 
     # A higher counter repeats none of the file's IDs, which is all that an import asks of it.

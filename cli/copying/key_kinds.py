@@ -30,11 +30,15 @@ if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
 
 COUNTER_VALUE_PATTERN = re.compile(rb"[1-9][0-9]*")
+_READ_WRITE_LOCK_PATTERN = re.compile(rb"/(?:read|write)/[12][0-9]{18}\Z")
+"""etcd's read-write lock names its keys after a time in nanoseconds."""
 
 
-def is_named_after_lease(key: bytes, lease: int) -> bool:
+def is_lock_key(key: bytes, lease: int) -> bool:
     """Whether a key with this lease of a client would be the holder or a waiter of a lock or an election."""
-    return not is_ordinary_record(key.decode("latin-1"), lease)
+    return bool(lease) and (
+        not is_ordinary_record(key.decode("latin-1"), lease) or _READ_WRITE_LOCK_PATTERN.search(key) is not None
+    )
 
 
 def find_private_leases(

@@ -4,16 +4,18 @@
 
 - Each change carries the `mod_revision` that the plan saw. It is written only if the key still has that revision.
 - A key that the live lease of another client has now is neither changed nor deleted, unless the operator requests it.
-  A key's own TTL is no such lease. Nor does a lease ID of another cluster name a lease here.
+  A key's own TTL is no such lease. Nor does a lease ID of an unrelated cluster name a lease here.
 - The holders and waiters of locks and elections are never written (`key_kinds.py`). A created one would lead
   without its client's knowledge, and a deleted one would release a lock that a client still holds.
 - A key that had a lease returns to that lease while it is alive, and otherwise gets its own TTL. It never becomes
   permanent, so it is skipped if the TTL is unknown.
+- The items of a queue keep their order, so those behind a written item are written too.
 - A counter is never decreased or deleted, and a user is never written.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -22,13 +24,16 @@ from typing import NamedTuple
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.limits import MAX_ADVANCED_ID
 
-from .key_kinds import COUNTER_VALUE_PATTERN, is_named_after_lease
+from .key_kinds import COUNTER_VALUE_PATTERN, is_lock_key
+from .revision_order import is_queue_item
 from .write_limits import fits_request, rejection_reason
 
 _COUNTERS_PREFIX = COUNTERS_PREFIX.encode()
 _COUNTER_MARKS_PREFIX = COUNTER_MARKER_KEYS_PREFIX.encode()
 _USERS_PREFIX = USERS_PREFIX.encode()
 _MAX_COUNTER_DIGITS = 16
+_MIN_GENERATED_LEASE_ID = 1 << 32
+"""etcd generates larger IDs, which are equal in two clusters only after a migration."""
 
 
 class KeyVersion(NamedTuple):
@@ -49,7 +54,7 @@ class KeyVersion(NamedTuple):
     @property
     def is_lock_entry(self) -> bool:
         """Whether the key holds, or waits for, a lock or the lead of an election."""
-        return not self.has_own_ttl and is_named_after_lease(self.key, self.lease)
+        return not self.has_own_ttl and is_lock_key(self.key, self.lease)
 
 
 class RestoreAction(StrEnum):
@@ -67,7 +72,7 @@ class SkipReason(StrEnum):
     OTHER_LEASE = "the live lease of another client has the key now (--include-leased overrides this)"
     COUNTER = "a counter never decreases"
     COUNTER_CONFLICT = "a counter and an ordinary key have the same name, or the counter is too high to reach"
-    LOCK = "the key is named after the lease of a client, as in a lock or an election"
+    LOCK = "the key has the lease of a client, and is named as in a lock or an election"
     USER = "a copy never changes users; use `danube-raft user`"
     TOO_LARGE = "the key or its value exceeds the size limit"
     LEGACY_CHECKPOINT = "the checkpoint has an old format that may lack keys, so no key is deleted"
@@ -127,22 +132,21 @@ class LeaseRule(NamedTuple):
     """Decides which lease a key gets, and whether it can leave its current lease."""
 
     alive_leases: Container[int]
-    is_same_cluster: bool
+    """Empty if the source is another cluster."""
+    is_same_lineage: bool
+    """Whether the source is this cluster or shares an ancestor with it. A recovery keeps the lease IDs."""
     include_leased: bool = False
 
     def assign_lease(self, target: KeyVersion, current: KeyVersion | None) -> KeyVersion | None:
         """The version to write for a target that had a lease, or None if it needs a TTL and none is known."""
-        has_same_lease = self.is_same_cluster and current is not None and current.lease == target.lease
-        if current is not None and has_same_lease:
+        is_comparable = self.is_same_lineage or target.lease >= _MIN_GENERATED_LEASE_ID
+        if current is not None and is_comparable and current.lease == target.lease:
             return target._replace(ttl_ms=0, has_own_ttl=current.has_own_ttl)
-        if self.is_same_cluster and target.lease in self.alive_leases:
+        if target.lease in self.alive_leases:
             return target._replace(ttl_ms=0)
-        if current is None or not current.has_own_ttl:
-            return target if target.ttl_ms else None
-        # A copy that is repeated finds its own keys here, and must not extend their lives.
-        if current.value == target.value or not target.ttl_ms:
-            return target._replace(lease=current.lease, ttl_ms=0, has_own_ttl=True)
-        return target._replace(has_own_ttl=True)
+        if current is not None and current.has_own_ttl:
+            return target._replace(lease=target.lease if target.ttl_ms else current.lease, has_own_ttl=True)
+        return target if target.ttl_ms else None
 
     def protects(self, change: KeyRestore) -> bool:
         """Whether the change would take a key from a client."""
@@ -164,6 +168,7 @@ def build_plan(
     The `unsupported_keys` exist in the source, but are too large to be in `target_versions`.
     """
     plan = RestorePlan()
+    intact_queue_items = []
     for change in _join_by_key(target_versions, current_versions):
         key, target, current = change
         if key.startswith(_COUNTER_MARKS_PREFIX) or (only_missing and current is not None):
@@ -173,22 +178,40 @@ def build_plan(
             plan_counter_restore(plan, change)
         elif target is None and key in unsupported_keys:
             plan.skip(SkipReason.TOO_LARGE, key)
+        elif target and current and _is_intact_queue_item(target, current):
+            intact_queue_items.append(change)
         else:
             _plan_key(plan, change, lease_rule, max_request_bytes)
+    _plan_intact_queue_items(plan, intact_queue_items)
     return plan
+
+
+def _is_intact_queue_item(target: KeyVersion, current: KeyVersion) -> bool:
+    return target.value == current.value and not (target.lease or current.lease) and is_queue_item(target.key)
+
+
+def _plan_intact_queue_items(plan: RestorePlan, items: list[KeyRestore]) -> None:
+    first_revision_by_queue: dict[bytes, float] = {}
+    for key, target, _ in plan.changes if items else ():
+        if target is not None and is_queue_item(key):
+            queue = key.rpartition(b"/")[0]
+            first_revision_by_queue[queue] = min(first_revision_by_queue.get(queue, math.inf), target.mod_revision)
+    for item in items:
+        assert item.target is not None
+        if item.target.mod_revision > first_revision_by_queue.get(item.key.rpartition(b"/")[0], math.inf):
+            plan.changes.append(item)
+        else:
+            plan.unchanged_count += 1
 
 
 def _plan_key(plan: RestorePlan, change: KeyRestore, lease_rule: LeaseRule, max_request_bytes: int) -> None:
     key, source, current = change
     target = lease_rule.assign_lease(source, current) if source and source.lease else source
-    if (
-        source
-        and current
-        and source.value == current.value
-        and current.lease in (source.lease, (target or source).lease)
-    ):
-        plan.unchanged_count += 1
-        return
+    if source and current and source.value == current.value:
+        is_renewed = target is not None and target.ttl_ms and current.has_own_ttl
+        if current.lease == (target or source).lease and not is_renewed:
+            plan.unchanged_count += 1
+            return
 
     # Without a known TTL, the change is judged like a delete, which also takes the key from its lease.
     change = KeyRestore(key, target, current)

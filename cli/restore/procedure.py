@@ -55,7 +55,8 @@ class RestoreSource(NamedTuple):
     versions: list[KeyVersion]
     revision: int
     point_in_time: PointInTime | None
-    is_same_cluster: bool = True
+    foreign_cluster_id: int | None = None
+    """The ID of the source if it is another cluster; 0 for etcd."""
     checkpoint: Checkpoint | None = None
     unsupported_keys: frozenset[bytes] = frozenset()
     is_legacy_checkpoint: bool = False
@@ -73,7 +74,7 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
             plan = _plan_restore(scope, source, options)
 
         undo_obstacles = find_undo_obstacles(plan, scope.history_limits(), scope.max_request_bytes)
-        authors = summarize_authors(scope, plan, source.revision if source.is_same_cluster else None)
+        authors = summarize_authors(scope, plan, source.revision if source.foreign_cluster_id is None else None)
         point = source.point_in_time
         time_fields = {"revision": point.revision, "latest_revision": point.latest_revision} if point else {}
         if options.dry_run and is_json:
@@ -131,7 +132,7 @@ def _read_source(scope: RestoreScope, options: RestoreOptions) -> RestoreSource:
             list(_read_key_versions_from_backup(backup, scope)),
             backup.revision,
             point,
-            backup.cluster_id == cluster_id,
+            None if backup.cluster_id == cluster_id else backup.cluster_id,
             unsupported_keys=frozenset(filter(scope.covers, backup.unsupported_keys)),
         )
 
@@ -193,7 +194,7 @@ def _plan_restore(scope: RestoreScope, source: RestoreSource, options: RestoreOp
         source_text = "in the backup" if options.backup else f"at revision {source.revision}"
         warn(f"no key starts with {format_key(scope.prefix)} {source_text}")
 
-    lease_rule = scope.read_lease_rule(source.versions, source.is_same_cluster, options.include_leased)
+    lease_rule = scope.read_lease_rule(source.versions, source.foreign_cluster_id, options.include_leased)
     target_versions: Iterable[KeyVersion] = source.versions
     if ttl_ms := options.lease_ttl_ms:
         target_versions = (version._replace(ttl_ms=ttl_ms) if version.lease else version for version in source.versions)

@@ -28,17 +28,17 @@ from tests.support.suite.skip_policy import NO_IPV6
 
 
 def test_unknown_environment_variable_logs_warning(tmp_path, monkeypatch, caplog):
-    monkeypatch.setenv("DANUBE_RAFT_SEEDS", "a:1,b:1")
+    monkeypatch.setenv("DANUBE_RAFT_CONFIG_HASH", "a1b2")
     log = logging.getLogger("danube_raft.bootstrap")
     monkeypatch.setattr(log, "handlers", [caplog.handler])
     monkeypatch.setattr(log, "propagate", False)
     config = load(flags={"data_dir": tmp_path / "data"})
     with locked_data_dir(config, inheritable=False) as data_dir:
         assert ensure_cluster(config, data_dir, ())
-    (record,) = [record for record in caplog.records if "SEEDS" in record.message]
+    (record,) = [record for record in caplog.records if "CONFIG_HASH" in record.message]
     assert record.levelname == "WARNING"
-    assert "DANUBE_RAFT_SEEDS has no effect" in record.message
-    assert record.message.endswith("did you mean DANUBE_RAFT_SEED_NODES?")
+    assert "DANUBE_RAFT_CONFIG_HASH has no effect" in record.message
+    assert record.message.endswith("did you mean DANUBE_RAFT_CONFIG?")
 
 
 @pytest.mark.slow

@@ -203,6 +203,29 @@ def test_lease_id_of_another_cluster_means_nothing(run_live, live_node, tmp_path
         assert store.lease_time_to_live(store.get("/collision").lease).left_ms > 60_000
 
 
+def test_repeated_import_renews_its_ttls(run_live, live_node, tmp_path):
+    (tmp_path / "keys.json").write_text(dump_text(dump_entry(b"/renewed", b"1") | {"lease": 7}))
+    with MetadataStore(live_node.endpoint) as store:
+        for ttl in ("1m", "1h"):
+            assert run_live("import", str(tmp_path / "keys.json"), "--lease-ttl", ttl).code == 0
+        assert store.lease_time_to_live(store.get("/renewed").lease).ttl_ms == 3_600_000
+
+
+def test_key_keeps_the_lease_that_has_survived_a_recovery(run_live, live_node, tmp_path):
+    with MetadataStore(live_node.endpoint) as store:
+        store.put("/survivor", 2, lease=(lease := store.lease_grant(60_000)))
+        entry = dump_entry(b"/survivor", b"1") | {"lease": lease, "ttl_ms": 60_000}
+        (tmp_path / "keys.json").write_text(dump_text(entry, cluster_id=store.status()["cluster_id"] ^ 1 << 40))
+        assert run_live("import", str(tmp_path / "keys.json")).code == 0
+        assert (store.get("/survivor").value, store.get("/survivor").lease) == (1, lease)
+
+
+def test_holder_of_a_read_write_lock_is_not_imported(run_live, tmp_path):
+    entry = dump_entry(b"/rw/write/1700000000000000001", b"") | {"lease": 7, "ttl_ms": 60_000}
+    (tmp_path / "keys.json").write_text(dump_text(entry))
+    assert run_live("import", str(tmp_path / "keys.json"), "-o", "json").json["locks"] == 1
+
+
 def test_equal_lease_id_of_another_cluster_takes_no_key_from_its_client(run_live, live_node, tmp_path):
     with MetadataStore(live_node.endpoint) as store:
         store.put("/equal-id", "target", lease=(lease := store.lease_grant(60_000)))

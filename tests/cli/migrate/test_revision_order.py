@@ -36,7 +36,9 @@ def test_file_import_preserves_the_order_of_a_queue(run_live, live_node, tmp_pat
         for number, revision in enumerate((5, 4, 9, 2))
     ]
     (tmp_path / "keys.json").write_text(json.dumps({"kvs": kvs}))
-    assert run_live("import", str(tmp_path / "keys.json")).code == 0
     with MetadataStore(live_node.endpoint, raw=True) as store:
-        revisions = [record.mod_revision for record in store.get_prefix("/order/")]
-    assert [sorted(revisions).index(revision) for revision in revisions] == [2, 1, 3, 0]
+        for _ in range(2):
+            store.delete(QUEUE_ITEM % 1)
+            assert run_live("import", str(tmp_path / "keys.json")).code == 0
+            revisions = [record.mod_revision for record in store.get_prefix("/order/")]
+            assert [sorted(revisions).index(revision) for revision in revisions] == [2, 1, 3, 0]

@@ -85,16 +85,18 @@ class Model:
         changes, skipped = {}, {}
         for key in target | current:
             old, new = target.get(key), current.get(key)
-            if old == new or (only_missing and new):
+            if only_missing and new:
                 continue
             old_lease, new_lease = old[1] if old else 0, new[1] if new else 0
             lease = old_lease
-            if old_lease and not (is_same_cluster and old_lease in {new_lease, *self.leases}):
+            is_kept = old_lease == new_lease and (is_same_cluster or old_lease >= 2**32)
+            if old_lease and not (is_kept or (is_same_cluster and old_lease in self.leases)):
                 lease = NEW_LEASE if old_lease in known_ttls else None
-                if new_lease in self.ttl_leases and (lease is None or old[0] == new[0]):
+                if new_lease in self.ttl_leases and lease is None:
                     lease = new_lease
 
-            if old and (old[0], lease) == new:
+            is_renewed = lease == NEW_LEASE and new_lease in self.ttl_leases
+            if old and new in ((old[0], lease), old) and not is_renewed:
                 continue
             if key in self.lock_keys:
                 skipped[key] = "lock"
