@@ -151,7 +151,8 @@ def plan_replacement(
         return _replace_nothing(cluster_id, f"the running cluster has no member at {own_address}")
     announcement = (
         f"replaces: cluster {cluster_id}, and any earlier recovery of it that shares a host with the new cluster. "
-        "Their nodes exit when they find the new cluster at the address of one of their members"
+        "Their nodes exit when they find the new cluster at the address of one of their members. Restart the native "
+        "clients of an earlier recovery"
     )
     summary = [announcement]
     if not responder_times_ms and member_addresses != {own_address}:

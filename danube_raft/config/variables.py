@@ -2,7 +2,7 @@
 
 Every setting has an environment variable, as does almost every command-line option. Other software uses the prefix too,
 so an unknown variable is an error only if it misspells a name on which the reader depends: it has a typo, or another
-usual ending (`CLUSTER_KEY_PATH`). One that shares a single word (`CONFIG_HASH`) names something else.
+usual ending (`CLUSTER_KEY_PATH`). A variable that adds a word of its own (`CONFIG_HASH`) names something else.
 
 Kubernetes and Docker inject variables for each service or link whose name starts with `danube-raft`:
 https://kubernetes.io/docs/concepts/services-networking/service/#environment-variables. They never count as misspelled,
@@ -22,23 +22,13 @@ PREFIX = "DANUBE_RAFT_"
 
 MIN_TYPO_SIMILARITY = 0.8
 """Minimum similarity (0 to 1) to a known name at which an unknown variable counts as misspelled."""
-MIN_PART_SIMILARITY = 0.7
-"""The minimum if the variable contains a name of several words, as `DANUBE_RAFT_SEED_NODES_LIST` does."""
 
 _SYNONYMS_BY_ENDING = {
     "_file": ("", "_path", "_file_path", "_file_name", "_location"),
     "_dir": ("_path", "_dir_path", "_directory", "_folder"),
     "_nodes": (
-        "s",
-        "_addrs",
-        "_addresses",
-        "_hosts",
-        "_list",
-        "_node_list",
-        "_node_addrs",
-        "_peers",
-        "_servers",
-        "_urls",
+        *("s", "_addrs", "_addresses", "_hosts", "_list", "_peers", "_servers", "_urls"),
+        *("_node_addrs", "_node_addresses", "_node_list", "_nodes_list"),
     ),
     "_listen": ("_listen_addr", "_listen_address", "_listen_url", "_listen_urls"),
     "_advertise": ("_advertise_addr", "_advertise_address", "_advertise_url", "_advertise_urls"),
@@ -131,9 +121,6 @@ def _find_intended_name(name: str) -> str | None:
     for known_name in known_names:
         if name.replace("_", "") in _list_spellings(known_name):
             return known_name
-    containing_names = [known_name for known_name in known_names if "_" in known_name and known_name in name]
-    if containing_names and (intended_name := closest_name(name, containing_names, MIN_PART_SIMILARITY)):
-        return intended_name
     candidates = [known_name for known_name in known_names if known_name.count("_") >= name.count("_")]
     return closest_name(name, candidates, MIN_TYPO_SIMILARITY) if candidates else None
 

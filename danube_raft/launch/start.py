@@ -369,7 +369,8 @@ def _log_open_ports(config: Config) -> None:
     if config.has_client_port and not config.has_cluster_key:
         hint = ". Access from other hosts, or through a container's published port, needs cluster_key_file or insecure"
         log.info(
-            "this node has no cluster key: any client that can connect to %s can read and modify all data%s",
+            "this node has no cluster key: any client that can connect to %s can read and modify all data, unless "
+            "authentication is enabled, which closes that port%s",
             config.client_listen,
             "" if config.insecure else hint,
         )

@@ -6,7 +6,8 @@ from itertools import permutations
 
 import pytest
 
-from tests.simulator.first_starts import EmptyHost, FirstStartWorld, SteppingHost
+from tests.simulator.first_starts import EmptyHost, EmptyNode, FirstStartWorld, SteppingHost
+from tests.simulator.restores import UndecidedNode
 from tests.support.suite.seeds import sample, series
 
 STUCK_MS = 5_000
@@ -89,6 +90,30 @@ def test_restore_with_lost_disk_serves_or_names_the_way_out(seed, step, rank, ca
     run_to_fault(world, step, lambda: world.lose_disk(indexes[rank]))
     world.start_all()
     world.run_until(lambda: RECOVERY_ADVICE in caplog.text or world.can_write())
+
+
+@pytest.mark.parametrize("seed", series(2, long=20))
+def test_restored_node_at_the_lost_initialisers_address_completes_no_plan(seed, monkeypatch):
+    queue_query_reply = UndecidedNode.queue_query_reply
+    world, (first, *others) = start_in_id_order(seed)
+    initialiser = world.current[first]
+
+    def stop_once_the_others_have_agreed():
+        if all(world.current[index].data_dir.read_bootstrap_record() for index in others):
+            initialiser.stop()
+        else:
+            world.faults[world.step_count + 1] = stop_once_the_others_have_agreed
+
+    world.faults[1] = stop_once_the_others_have_agreed
+    world.start_all()
+    world.run_until(lambda: not initialiser.is_up)
+    # The restored node replies, but stays undecided, because the replies to its own queries are late.
+    monkeypatch.setattr(UndecidedNode, "queue_query_reply", lambda *_: None)
+    monkeypatch.setattr(EmptyNode, "queue_query_reply", queue_query_reply, raising=False)
+    world.current[first] = world.add(SteppingHost(world, first + 1, range(1, 4)))
+    world.current[first].start()
+    world.run_for(STUCK_MS)
+    assert not any(world.current[index].cluster_id for index in others)
 
 
 def test_empty_node_is_no_longer_reported_once_the_volume_returns():

@@ -325,7 +325,7 @@ class Bootstrap(Handler):
             return [self._describe_initialiser_wait(record, now)]
 
         # The node at a lost member's address may belong to another cluster, or be meant for another seed list.
-        obstacles = self._seeds.obstacles(now) + self._describe_other_clusters(record, now)
+        obstacles = self._seeds.obstacles(now) + self._describe_other_clusters(record)
         if lost_members and len(self._members) == 2 and not obstacles:
             log.info("dropping the plan for cluster %d, because its other member has lost its data", record.cluster_id)
             self._release_agreement()
@@ -534,11 +534,12 @@ class Bootstrap(Handler):
             return f"{reason}; it is not responding. If that cluster is gone, {_UNBIND_HINT}"
         return f"{reason}; it is not responding. Start it, with an empty data directory if its data is lost"
 
-    def _describe_other_clusters(self, record: BootstrapRecord, now: int) -> list[str]:
+    def _describe_other_clusters(self, record: BootstrapRecord) -> list[str]:
+        """A node that restores a backup, or has yet to load its log, does not run its cluster, but is not empty."""
         return [
             f"{info.raft_addr} belongs to another cluster ({info.cluster_id})"
-            for info in self._seeds.running_nodes(now)
-            if info.cluster_id != record.cluster_id
+            for info in self._seeds.last_replies()
+            if info.cluster_id != record.cluster_id and (info.initialised or info.has_joined or info.backup_id)
         ]
 
     def _log_wait_reason(self, reason: str, now: int) -> None:
