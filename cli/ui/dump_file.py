@@ -84,6 +84,7 @@ def preview_import(store: MetadataStore, dump: Dump, ttl_ms: int, prefix: bytes)
                 for current, target in overwrites[:MAX_LISTED_KEYS]
             ],
         },
+        "renewed": sum(1 for old, new in overwrites if old.value == new.value and old.has_own_ttl and new.ttl_ms),
         "outside_folder": sum(1 for change in plan.changes if not change.key.startswith(prefix)),
         "skipped": key_groups_json(_group_by_reason(rejected_keys) | list_skipped_keys(plan)),
         "needs_ttl": needs_ttl(plan),

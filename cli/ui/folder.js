@@ -300,7 +300,9 @@ async function importFile(folder, file, maxBytes, ttl = "") {
   const writeCount = countWrites(plan),
     subject = () => ["the import of ", span("data", file.name)];
   const check = async (showNotice, checkAgain) => {
-    const missingCount = countWrites(await callApi("preview_import", {}, {change})),
+    // Another import would renew the TTLs of the keys that this one has written.
+    const remainder = await callApi("preview_import", {}, {change}),
+      missingCount = countWrites(remainder) - remainder.renewed,
       lost = ["The response to ", subject(), " was lost"];
     if (!missingCount) return showNotice("ok", paragraph("", lost, ", but no key is left to import."));
     const text = `. Not imported so far: ${formatCount(missingCount)} of ${plural(writeCount, "key")}.`;
