@@ -32,8 +32,8 @@ _COUNTERS_PREFIX = COUNTERS_PREFIX.encode()
 _COUNTER_MARKS_PREFIX = COUNTER_MARKER_KEYS_PREFIX.encode()
 _USERS_PREFIX = USERS_PREFIX.encode()
 _MAX_COUNTER_DIGITS = 16
-_MIN_GENERATED_LEASE_ID = 1 << 32
-"""etcd generates larger IDs, which are equal in two clusters only after a migration."""
+_MIN_GENERATED_LEASE_ID = 1 << 48
+"""etcd and the etcd port draw larger IDs, which two clusters share only after a migration. Smaller ones are counted."""
 
 
 class KeyVersion(NamedTuple):

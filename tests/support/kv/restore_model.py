@@ -89,8 +89,8 @@ class Model:
                 continue
             old_lease, new_lease = old[1] if old else 0, new[1] if new else 0
             lease = old_lease
-            is_kept = old_lease == new_lease and (is_same_cluster or old_lease >= 2**32)
-            if old_lease and not (is_kept or (is_same_cluster and old_lease in self.leases)):
+            is_kept = old_lease == new_lease and (is_same_cluster or old_lease >= 2**48)
+            if old_lease and not (is_kept or (is_same_cluster and old_lease in self.leases | self.ttl_leases)):
                 lease = NEW_LEASE if old_lease in known_ttls else None
                 if new_lease in self.ttl_leases and lease is None:
                     lease = new_lease
