@@ -151,9 +151,10 @@ def parse_dump(data: bytes, file: str, empty_values: bool) -> Dump:
         is_from_consul = any(isinstance(item, dict) and "flags" in item for item in kvs)
 
     kvs = document.get("kvs", [])
+    cluster_id = document.get("cluster_id")
     dump = Dump(
         missing_key_count=_count_missing_keys(document, len(kvs)),
-        cluster_id=cluster_id if type(cluster_id := document.get("cluster_id")) is int else 0,
+        cluster_id=cluster_id if type(cluster_id) is int else 0,
         may_have_counters=not (is_from_consul or "header" in document),
     )
     decode = _decode_consul_entry if is_from_consul else _decode_entry

@@ -20,6 +20,8 @@ class ImportPlan(NamedTuple):
 
     plan: RestorePlan
     rejected_keys: dict[bytes, str]
+    possible_counters: list[bytes]
+    """Imported as ordinary keys, although the file does not show whether they were counters."""
 
 
 def parse_permissions(identity: Mapping[str, Any]) -> EffectivePermissions:
@@ -41,7 +43,7 @@ def plan_import(scope: RestoreScope, dump: Dump, ttl_ms: int = 0, include_leased
         else:
             rejected_keys[key] = "you lack the permission to read and write the key"
 
-    current_versions = scope.current_versions_of([version.key for version in versions])
+    current_versions = list(scope.current_versions_of([version.key for version in versions]))
     lease_rule = scope.read_lease_rule(versions, dump.cluster_id, include_leased)
     plan = build_plan(versions, current_versions, lease_rule, scope.max_request_bytes)
 
@@ -49,4 +51,7 @@ def plan_import(scope: RestoreScope, dump: Dump, ttl_ms: int = 0, include_leased
     plan.unchanged_count += len(plan.skipped.pop(SkipReason.COUNTER, ()))
     for key in dump.user_keys:
         plan.skip(SkipReason.USER, key)
-    return ImportPlan(plan, rejected_keys)
+
+    settled_keys = {version.key for version in current_versions if version.is_counter}.union(*plan.skipped.values())
+    unmarked_keys = [version.key for version in versions if version.is_counter is None and dump.may_have_counters]
+    return ImportPlan(plan, rejected_keys, [key for key in unmarked_keys if key not in settled_keys])

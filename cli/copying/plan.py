@@ -16,6 +16,7 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -191,14 +192,20 @@ def _is_intact_queue_item(target: KeyVersion, current: KeyVersion) -> bool:
 
 
 def _plan_intact_queue_items(plan: RestorePlan, items: list[KeyRestore]) -> None:
-    first_revision_by_queue: dict[bytes, float] = {}
-    for key, target, _ in plan.changes if items else ():
+    """A queue is ordered by `mod_revision`, so a written item would otherwise fall behind its intact successors."""
+    if not items:
+        return
+
+    first_revision_by_queue: dict[bytes, float] = defaultdict(lambda: math.inf)
+    for key, target, _ in plan.changes:
         if target is not None and is_queue_item(key):
             queue = key.rpartition(b"/")[0]
-            first_revision_by_queue[queue] = min(first_revision_by_queue.get(queue, math.inf), target.mod_revision)
+            first_revision_by_queue[queue] = min(first_revision_by_queue[queue], target.mod_revision)
+
     for item in items:
         assert item.target is not None
-        if item.target.mod_revision > first_revision_by_queue.get(item.key.rpartition(b"/")[0], math.inf):
+        queue = item.key.rpartition(b"/")[0]
+        if item.target.mod_revision > first_revision_by_queue[queue]:
             plan.changes.append(item)
         else:
             plan.unchanged_count += 1

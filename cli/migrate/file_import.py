@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import chain
 from typing import Any, NamedTuple
 
 import typer
@@ -40,7 +39,7 @@ def run_import(settings: Settings, dump: Dump, options: ImportOptions) -> None:
     tally = RestoreTally()
     with settings.store(raw=True) as store, ProgressBar("comparing") as progress, gc_paused():
         scope = RestoreScope(store, b"", exact=False)
-        plan, rejected_keys = plan_import(scope, dump, options.ttl_ms, options.include_leased)
+        plan, rejected_keys, possible_counters = plan_import(scope, dump, options.ttl_ms, options.include_leased)
         if (keys := plan.skipped.get(SkipReason.EXPIRED_LEASE)) and not options.skip_unsupported:
             raise typer.BadParameter(
                 f"nothing was imported, because {options.file} lacks the TTL of keys that had a lease ({len(keys):,}, "
@@ -60,10 +59,7 @@ def run_import(settings: Settings, dump: Dump, options: ImportOptions) -> None:
             reasons |= dict.fromkeys(keys, reason)
     _print_summary(settings, dump, plan, reasons, options.dry_run)
 
-    unproven_keys = [
-        key for key, target, _ in plan.changes
-        if dump.may_have_counters and target and target.is_counter is None and key not in failed_keys
-    ]  # fmt: skip
+    unproven_keys = [key for key in possible_counters if key not in failed_keys]
     if unproven_keys:
         warn(
             f"{'would be ' if options.dry_run else ''}imported as ordinary keys, because the file does not mark them "
@@ -77,9 +73,7 @@ def run_import(settings: Settings, dump: Dump, options: ImportOptions) -> None:
 
 def _print_summary(settings: Settings, dump: Dump, plan: RestorePlan, reasons: dict[bytes, str], dry_run: bool) -> None:
     """Print how many keys were imported, or the changes of a dry run, and why each other key was not."""
-    refused = {
-        text if isinstance(text := to_key(key), str) else format_key(key): reasons[key] for key in sorted(reasons)
-    }
+    refused = {_name_key(key): reasons[key] for key in sorted(reasons)}
     fields: dict[str, Any] = {
         "imported": len(dump.versions.keys() - reasons.keys()),
         **{name: len(plan.skipped.get(reason, ())) for reason, name in _FIELD_BY_REASON.items()},
@@ -99,6 +93,11 @@ def _print_summary(settings: Settings, dump: Dump, plan: RestorePlan, reasons: d
         show_changes(settings.format(), keys_by_action, fields, lines)
     else:
         row = [*list(fields.values())[:-1], len(refused)]
-        show(
-            settings.format(), fields, column_headers(fields), [row], chain([f"imported: {fields['imported']}"], lines)
-        )
+        lines.insert(0, f"imported: {fields['imported']}")
+        show(settings.format(), fields, column_headers(fields), [row], lines)
+
+
+def _name_key(key: bytes) -> str:
+    """A name in a JSON object must be text."""
+    text = to_key(key)
+    return text if isinstance(text, str) else format_key(key)

@@ -67,7 +67,7 @@ def parse_file(content: bytes, name: str) -> Dump:
 def preview_import(store: MetadataStore, dump: Dump, ttl_ms: int, prefix: bytes) -> dict[str, Any]:
     """What importing `dump` would create, overwrite and skip. `prefix` is the folder that the user has open."""
     revision = store.revision(consistency="linearizable")
-    plan, rejected_keys = plan_import(RestoreScope(store, b"", exact=False), dump, ttl_ms)
+    plan, rejected_keys, possible_counters = plan_import(RestoreScope(store, b"", exact=False), dump, ttl_ms)
     new_keys = [change.key for change in plan.changes if change.current is None]
     overwrites = [(current, target) for _, target, current in plan.changes if current and target]
     return {
@@ -88,19 +88,19 @@ def preview_import(store: MetadataStore, dump: Dump, ttl_ms: int, prefix: bytes)
         "outside_folder": sum(1 for change in plan.changes if not change.key.startswith(prefix)),
         "skipped": key_groups_json(_group_by_reason(rejected_keys) | list_skipped_keys(plan)),
         "needs_ttl": needs_ttl(plan),
-        **_count_other_keys(plan, dump),
+        **_count_other_keys(plan, dump, possible_counters),
     }
 
 
 def import_dump(store: MetadataStore, dump: Dump, ttl_ms: int, preview_revision: int) -> dict[str, Any]:
     """Write the keys of `dump`, except for those that were written after `preview_revision`."""
     scope = RestoreScope(store, b"", exact=False)
-    plan, rejected_keys = plan_import(scope, dump, ttl_ms)
+    plan, rejected_keys, possible_counters = plan_import(scope, dump, ttl_ms)
     for key, _, current in plan.changes:
         if current is not None and current.mod_revision > preview_revision:
             rejected_keys[key] = CONFLICT_REASON
     plan.changes = [change for change in plan.changes if change.key not in rejected_keys]
-    return apply_plan(scope, plan, _group_by_reason(rejected_keys)) | _count_other_keys(plan, dump)
+    return apply_plan(scope, plan, _group_by_reason(rejected_keys)) | _count_other_keys(plan, dump, possible_counters)
 
 
 def _group_by_reason(reasons: Mapping[bytes, str]) -> dict[str, list[bytes]]:
@@ -110,5 +110,10 @@ def _group_by_reason(reasons: Mapping[bytes, str]) -> dict[str, list[bytes]]:
     return keys_by_reason
 
 
-def _count_other_keys(plan: RestorePlan, dump: Dump) -> dict[str, int]:
-    return {"counters": len(plan.counters), "unchanged": plan.unchanged_count, "missing": dump.missing_key_count}
+def _count_other_keys(plan: RestorePlan, dump: Dump, possible_counters: list[bytes]) -> dict[str, int]:
+    return {
+        "counters": len(plan.counters),
+        "possible_counters": len(possible_counters),
+        "unchanged": plan.unchanged_count,
+        "missing": dump.missing_key_count,
+    }

@@ -91,7 +91,7 @@ const interruptionNote = ({interruption, unconfirmed}) =>
     `Stopped with ${plural(unconfirmed, "key")} that may not have been written: `,
     renderInlineCode(interruption),
   );
-const hasOmissions = ({skipped, missing}) => skipped.length || missing;
+const hasOmissions = ({skipped, missing, possible_counters}) => skipped.length || missing || possible_counters;
 const resultKind = result => (result.interruption ? "problem" : hasOmissions(result) ? "warning" : "ok");
 
 // Finds out what a write without a response has done. `check` shows its finding in the notice that it is given.
@@ -250,8 +250,13 @@ const readAsBase64 = file =>
     reader.readAsDataURL(file);
   });
 
-const fileNotes = ({counters, missing}) => [
+const fileNotes = ({counters, missing, possible_counters}) => [
   counters > 0 && paragraph("", `Counters that the import advances: ${formatCount(counters)}.`),
+  possible_counters > 0 &&
+    paragraph(
+      "warning",
+      `Ordinary keys below /counters/ that the file does not mark as counters: ${formatCount(possible_counters)}.`,
+    ),
   missing > 0 && paragraph("warning", `The file lacks ${plural(missing, "key")}, as if it was created with --limit.`),
 ];
 const importCounts = (created, overwritten, unchanged) =>

@@ -90,18 +90,20 @@ def restore_version(
     """
     scope = RestoreScope(store, key, exact=True)
     version = record_to_key_version(version_at(store, key, at))
-    versions = [version._replace(ttl_ms=version.lease and ttl_ms)]
+    versions = [version._replace(ttl_ms=ttl_ms) if version.lease else version]
     current_versions = list(scope.current_versions())
-    if sum(current.mod_revision for current in current_versions) != revision:
+    current_revision = current_versions[0].mod_revision if current_versions else 0
+    if current_revision != revision:
         return None
 
     plan = build_plan(versions, current_versions, scope.read_lease_rule(versions), scope.max_request_bytes)
     tally = RestoreTally()
     write_plan(scope, plan, tally, lambda _: None)
+
     if needs_ttl(plan):
         return {"needs_ttl": True}
-    for reason in (*list_skipped_keys(plan), *tally.rejected_keys.values()):
-        raise InvalidArgument(f"cannot restore this version: {reason}")
+    if reasons := [*list_skipped_keys(plan), *tally.rejected_keys.values()]:
+        raise InvalidArgument(f"cannot restore this version: {reasons[0]}")
     return None if tally.conflicting_keys else {}
 
 

@@ -342,7 +342,7 @@ class Bootstrap(Handler):
 
     @property
     def _is_in_plan(self) -> bool:
-        """False if the record is that of a running cluster, because such a record never lists this node."""
+        """Whether the record lists this node. The record of a running cluster never does."""
         return any(member.node_id == self._node_id for member in self._members)
 
     def _is_majority(self, member_count: int) -> bool:

@@ -137,6 +137,7 @@ def test_key_that_looks_like_a_counter_or_user_stays_ordinary(run_live, tmp_path
     file.write_text(dump_text(*entries))
     result = run_live("import", str(file))
     assert (result.code, "next-id NAME" in result.err) == (1, True)
+    assert run_live("import", str(file)).code == 1, "the key is unchanged, but still no counter"
     assert run_live("delete", "/counters/page-views").code == 0
     assert run_live("next-id", "page-views").out == "1\n"
     assert run_live("import", str(file))[::2] == (0, "")

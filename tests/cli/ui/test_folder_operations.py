@@ -390,6 +390,12 @@ def test_import_advances_counters_and_names_the_keys_that_it_skips(api, store):
     assert store.allocate_monotonic_id("new") == 8
 
 
+def test_import_reports_a_key_that_may_have_been_a_counter(api):
+    file = upload(dump_of({b"/counters/unmarked": b"7"}))
+    preview = api.preview_import(file)
+    assert preview["possible_counters"] == api.import_file(confirm(preview, **file))["possible_counters"] == 1
+
+
 def test_folder_operations_respect_permissions(run, tmp_path, monkeypatch):
     keys = ClusterKeys(tmp_path / "cluster.key")
     monkeypatch.chdir(tmp_path)

@@ -120,7 +120,8 @@ class LargeReadQueue:
         """Call `resume` when `read` may read a page, or with the reason why it may not."""
         if read.share is not None:
             self._shared_lists.add(read.share)
-        if reason := self._grow(read, held_bytes) if read in self._readers else self._add(read):
+        reason = self._grow(read, held_bytes) if read in self._readers else self._add(read)
+        if reason:
             resume(server_error(Status.RESOURCE_EXHAUSTED, reason))
             return
         read.resume = resume
