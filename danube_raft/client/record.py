@@ -85,6 +85,10 @@ class Record(_ValueCopies):
         object.__setattr__(self, "_value_copies", copies)
         return value
 
+    def decode(self) -> Any:
+        """Return a new copy of the value, which the caller may edit. Otherwise like `value`."""
+        return None if self.raw is None else self.codec.decode(self.raw)
+
     @property
     def memory_bytes(self) -> int:
         """Approximate memory usage of the record in bytes."""

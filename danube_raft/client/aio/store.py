@@ -423,7 +423,7 @@ class AsyncMetadataStore(AsyncAdminStore):
             read = operation.get(self._codec, key, None)
             call = await self._call(read, LINEARIZABLE)
             record = read.decode(call.fields)
-            new_value = function(deepcopy(default) if record is None else record.value)
+            new_value = function(deepcopy(default) if record is None else record.decode())
             swap = comparison.replace_record(self._codec, key, record, new_value)
             if await self._send(swap, cluster_id=call.cluster_id):
                 return new_value

@@ -413,7 +413,7 @@ class MetadataStore(AdminStore):
             read = operation.get(self._codec, key, None)
             call = self._call(read, LINEARIZABLE)
             record = read.decode(call.fields)
-            new_value = function(deepcopy(default) if record is None else record.value)
+            new_value = function(deepcopy(default) if record is None else record.decode())
             swap = comparison.replace_record(self._codec, key, record, new_value)
             if self._send(swap, cluster_id=call.cluster_id):
                 return new_value
