@@ -3,9 +3,10 @@
     python -m tests.support.compatibility.last_release python|rust [OPTION OF THE TEST RUNNER]...
 
 They run in a temporary tree, which takes only `RELEASED_PATHS` from the release and the rest from this checkout.
+Of the Python client's tests, only those that use public names run (`public_tests.py`).
 
 A failure means that a program of that release may break, so fix the product. Add an exception only if the test is
-flaky, depends on internals, forbids an addition, or requires behavior that is unsafe or not in its manual.
+flaky, forbids an addition, or requires behavior that is unsafe, not in its manual, or has a step in the changelog.
 """
 
 import os
@@ -16,6 +17,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tests.support.compatibility.public_tests import remove_internal_tests
 from tests.support.compatibility.release import RELEASES, ROOT
 
 CRATE = "clients/rust"
@@ -30,7 +32,7 @@ PYTHON_TESTS = (
 TEST_REWRITES = {
     r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n",
 }
-"""Patterns and replacements for the release's tests, which forbid new public names, and may use internal modules."""
+"""Patterns and replacements for the release's tests, which forbid new public names."""
 EXCEPTIONS = {
     ("0.12.0", "python"): {
         f"tests/client/test_two_clusters.py::{name}": "its fake recovery replaces no cluster, so following is unsafe"
@@ -81,6 +83,17 @@ def check_exceptions(exceptions, list_command, directory):
         print(f"not run: {name}, because {reason}", flush=True)
 
 
+def limit_to_public_names(commit, tree):
+    search = ["git", "grep", "-ohP", r"(def |self\.)\K_[a-z]\w*", commit, "--", "danube_raft/client"]
+    private_names = set(subprocess.check_output(search, cwd=ROOT, text=True).split())
+    for path in tree.glob("tests/client/**/test_*.py"):
+        path.write_text(remove_internal_tests(path.read_text(), private_names))
+    shutil.copy(Path(__file__).with_name("public_tests.py"), tree / "tests/support/compatibility")
+    # The fixtures shorten the client's internal timeouts, and the fake node serves its requests, so both must match it.
+    shutil.copy(ROOT / "tests/client/conftest.py", tree / "tests/client")
+    shutil.copytree(ROOT / "tests/support/client", tree / "tests/support/client", dirs_exist_ok=True)
+
+
 def run_python_tests(tree, exceptions, options):
     shutil.copy(Path(__file__).with_name("released_broker.py"), tree / "tests/process/test_broker_examples.py")
     examples = sorted(tree.glob("tests/process/test_*_examples.py"))
@@ -120,6 +133,7 @@ def main(language, *options):
     with tempfile.TemporaryDirectory(prefix="danube-raft-last-release-") as directory:
         tree = Path(directory)
         build_tree(RELEASES[version].commit, tree)
+        limit_to_public_names(RELEASES[version].commit, tree)
         check_imports(tree)
         return run_tests(tree, EXCEPTIONS.get((version, language), {}), options)
 
