@@ -32,7 +32,7 @@ STORE_METHODS = [
     "remove_user_key", "revision", "revisions_before",
     "revoke_permission", "revoke_role", "roles", "set_password", "set_quota",
     "set_user", "snapshot_chunk", "snapshot_take", "status", "transfer_leadership", "try_lock", "txn", "txn_many",
-    "update", "usage", "users", "watch", "whoami",
+    "update", "usage", "users", "watch", "whoami", "with_options",
 ]  # fmt: skip
 
 

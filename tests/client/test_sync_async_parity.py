@@ -31,7 +31,7 @@ SYNC_ASYNC_PAIRS = [
     (Election, AsyncElection),
 ]  # fmt: skip
 NON_BLOCKING_METHODS = {
-    MetadataStore: {"watch", "leadership", "connection", "mirror", "lease", "lock", "election"},
+    MetadataStore: {"watch", "leadership", "connection", "mirror", "lease", "lock", "election", "with_options"},
     Election: {"campaign"},
     Connection: {"add_listener"},
     Mirror: {"add_listener", "get", "keys", "items", "values", "copy", "children"},

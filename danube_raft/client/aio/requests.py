@@ -5,9 +5,9 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
+from copy import copy
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -63,7 +63,10 @@ MAX_INSPECTED_LOCK_KEYS = 2_000
 
 
 class AsyncStoreBase:
-    """Base class of the client, which holds its connections, session and settings."""
+    """Base class of the client, which holds its connections, session and settings.
+
+    `with_options` makes a shallow copy, so whatever changes belongs in the pool or the endpoints.
+    """
 
     def __init__(
         self,
@@ -75,6 +78,14 @@ class AsyncStoreBase:
         key: str | None = None,
         key_file: str | Path | None = None,
     ) -> None:
+        self._set_options(codec, raw, timeout_ms, consistency)
+        self._endpoints = Endpoints.parse(endpoints)
+        self._pool = AsyncPool(Keyring(key, key_file))
+        self._callback_gate = CallbackGate()
+        self._original: Self | None = None
+        """In a result of `with_options`, keeps the first client alive, whose end would stop the background thread."""
+
+    def _set_options(self, codec: Codec, raw: bool, timeout_ms: int, consistency: Consistency) -> None:
         if type(timeout_ms) is not int or not 1 <= timeout_ms <= MAX_TIMEOUT_MS:
             raise InvalidArgument(
                 f"timeout_ms must be an integer from 1 to {MAX_TIMEOUT_MS}{explain_float(timeout_ms)}"
@@ -82,17 +93,37 @@ class AsyncStoreBase:
         # Validate the consistency level now, rather than at the first read.
         validate_before_sending("status", (), timeout_ms, consistency)
 
-        self._endpoints = Endpoints.parse(endpoints)
         self._timeout_ms = timeout_ms
         # A node of release 0.11.0 would take a missing level for `session`.
         self._consistency: Consistency = consistency or LINEARIZABLE
+        self._codec_unless_raw = codec
         self._codec: Codec = RAW if raw else codec
-        self._pool = AsyncPool(Keyring(key, key_file))
-        self._callback_gate = CallbackGate()
-        self._cluster_discovered_at = -math.inf
-        """When the last cluster discovery finished, with or without a result."""
-        self._cluster_conflict_message: str | None = None
-        """The error message of that discovery, if it found no cluster that the client may use."""
+
+    def with_options(
+        self,
+        *,
+        codec: Codec | None = None,
+        raw: bool | None = None,
+        timeout_ms: int | None = None,
+        consistency: Consistency | None = None,
+    ) -> Self:
+        """Return this client with other options, which are as in the constructor. Omitted options are inherited.
+
+        The call sends no request. Both objects share their connections and their session, so each reads the other's
+        writes, and can lock with the other's leases. **Closing either closes both**, so the result needs no `with`
+        block. Dropping one of them does not affect the other.
+        """
+        if raw is None:
+            raw = codec is None and self._codec is RAW
+        derived = copy(self)
+        derived._original = self._original or self  # noqa: SLF001 -- the same class
+        derived._set_options(  # noqa: SLF001
+            self._codec_unless_raw if codec is None else codec,
+            raw,
+            self._timeout_ms if timeout_ms is None else timeout_ms,
+            self._consistency if consistency is None else consistency,
+        )
+        return derived
 
     async def aclose(self) -> None:
         """Close the client and its watches and handles. Requests in flight complete, and new requests are rejected."""
@@ -200,7 +231,7 @@ class AsyncStoreBase:
 
         def is_due() -> bool:
             # All waiting requests share one discovery, because consecutive discoveries would take too long.
-            return not self._endpoints.is_cluster_selected and self._cluster_discovered_at < requested_at
+            return not self._endpoints.is_cluster_selected and self._endpoints.cluster_discovered_at < requested_at
 
         async def discover() -> None:
             if is_due():
@@ -210,8 +241,8 @@ class AsyncStoreBase:
                 except ClusterIdMismatch as error:
                     conflict_message = error.message
                 # The time comes last, because a request that sees it skips the discovery and reads the message.
-                self._cluster_conflict_message = conflict_message
-                self._cluster_discovered_at = now_ms()
+                self._endpoints.cluster_conflict_message = conflict_message
+                self._endpoints.cluster_discovered_at = now_ms()
 
         if is_due() and not await self._pool.run_discovery(discover, deadline - now_ms()):
             cause = describe_dns_failures(self._endpoints.addresses)
@@ -219,7 +250,7 @@ class AsyncStoreBase:
             raise NoConnection(f"timed out fetching the cluster ID; the request was not sent{suffix}")
 
         if not self._endpoints.is_cluster_selected:
-            message = self._cluster_conflict_message
+            message = self._endpoints.cluster_conflict_message
             if message is not None:
                 raise ClusterIdMismatch(message)
 

@@ -48,21 +48,21 @@ def create_lock(
     """Create a lock on `lease`, or with a lease of its own. Raises InvalidArgument."""
     if lease is None:
         return AsyncLock(store, name, DEFAULT_TTL_MS if ttl_ms is None else ttl_ms, wait_ms, value)
-    if type(lease) is not AsyncLease or lease._store is not store:
+    if type(lease) is not AsyncLease or lease._store._pool is not store._pool:
         raise InvalidArgument(
             "lease must be the result of this client's `lease` method, not a lock, an ID or another client's lease: "
             "to lock with a lease that you renew yourself, use try_lock"
         )
     if ttl_ms is not None:
         raise InvalidArgument("a lock takes ttl_ms or lease, not both, because it has the TTL of its lease")
-    return SharedLeaseLock(lease, name, wait_ms, value)
+    return SharedLeaseLock(store, lease, name, wait_ms, value)
 
 
 class SharedLeaseLock(AsyncLock):
     """A lock that takes its ID and its deadlines from a lease, and neither renews nor revokes it."""
 
-    def __init__(self, lease: AsyncLease, name: str, wait_ms: int | None, value: Any) -> None:
-        super().__init__(lease._store, name, lease.ttl_ms, wait_ms, value)
+    def __init__(self, store: AsyncStoreBase, lease: AsyncLease, name: str, wait_ms: int | None, value: Any) -> None:
+        super().__init__(store, name, lease.ttl_ms, wait_ms, value)
         self._lease = lease
         self._turn: asyncio.Lock | None = None
         """Held while `_may_exist_in_cluster` is true."""

@@ -77,6 +77,10 @@ class Endpoints:
         """Whether any endpoint has ever responded."""
         self.is_cluster_selected = len(addresses) == 1
         """Whether the cluster has been selected (`cluster.py`). With a single endpoint, there is nothing to select."""
+        self.cluster_discovered_at = -math.inf
+        """When the last cluster discovery finished, with or without a result."""
+        self.cluster_conflict_message: str | None = None
+        """The error message of that discovery, if it found no cluster that the client may use."""
         self.connect_timeout_ms: float = CONNECT_TIMEOUT_MS
         """How long a connection may take before the request tries the next endpoint."""
         self._retry_state_by_index: dict[int, tuple[float, int]] = {}

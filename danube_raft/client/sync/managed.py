@@ -46,7 +46,12 @@ class ManagedResource:
             raise Rejected("the Python interpreter is shutting down")
         store._pool.check_usable()  # noqa: SLF001 -- internal to the client
         self._background_thread = _get_background_thread(store)
-        self._async_resource = create_inner(self._background_thread.store)
+        async_store = self._background_thread.store.with_options(
+            codec=store._codec,  # noqa: SLF001 -- internal to the client
+            timeout_ms=store._timeout_ms,  # noqa: SLF001
+            consistency=store._consistency,  # noqa: SLF001
+        )
+        self._async_resource = create_inner(async_store)
         abort = self._async_resource._abort  # noqa: SLF001 -- internal to the client
         self._schedule_close = partial(self._background_thread.run_cleanup, abort, should_wait=False)
         self._finalizer = None if keep_open else ThreadFinalizer(self, self._schedule_close)

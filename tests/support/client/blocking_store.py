@@ -50,7 +50,7 @@ class BlockingWrapper:
             result = await result
         if isinstance(result, Listing):
             return result._replace(watch=BlockingWrapper(self._thread, result.watch))
-        if isinstance(result, AsyncWatch | AsyncLeadershipHandle):
+        if isinstance(result, AsyncWatch | AsyncLeadershipHandle | AsyncMetadataStore):
             return BlockingWrapper(self._thread, result)
         return result
 
