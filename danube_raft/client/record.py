@@ -10,13 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
-from functools import partial
 from operator import attrgetter, index
 from typing import Any, Final, Generic, Literal, NamedTuple, SupportsIndex, TypeVar
 
-from danube_raft.client.lost_edit import IMMUTABLE_TYPES, add_copy
+from danube_raft.client.read_only import READ_ONLY_TYPES
 from danube_raft.client.state import HOW_TO_OPEN
-from danube_raft.client.value import JSON, Codec
+from danube_raft.client.value import JSON, Codec, JsonCodec
 from danube_raft.errors import InvalidArgument
 from danube_raft.wire import client as wire
 from danube_raft.wire.byte_key import key_from_msgpack_value
@@ -36,14 +35,8 @@ RECORD_OVERHEAD_BYTES: Final = 500
 """Memory overhead of a record in addition to its key and value, measured in a mirror of 100,000 records."""
 
 
-class _ValueCopies:
-    """Holds the latest results of `value`. They are no field, so a record's copies and pickles do not have them."""
-
-    __slots__ = ("_value_copies",)
-
-
 @dataclass(frozen=True, slots=True)
-class Record(_ValueCopies):
+class Record:
     """A key with its value and metadata at some revision. Records are equal if all their stored fields are equal.
 
     To construct a record in a test: `Record("/topics/orders", b'{"partitions":3}', 5, 5, 1, 0, 0)`.
@@ -71,22 +64,18 @@ class Record(_ValueCopies):
     def value(self) -> Any:
         """The decoded value, or None if `raw` is None. Raises `InvalidArgument` if decoding fails.
 
-        Each access returns a new copy, so assign it to a variable to edit it. After an edit that no variable holds, as
-        in `record.value["n"] = 6`, a write of `record.value` raises `TypeError`.
+        A JSON value is read-only at every depth: an edit raises `TypeError`, so edit the result of `decode` instead.
+        A custom codec's object is returned as it is. Each access decodes `raw` again.
         """
         if self.raw is None:
             return None
         value = self.codec.decode(self.raw)
-        if type(value) in IMMUTABLE_TYPES:
-            return value
-
-        old_copies = getattr(self, "_value_copies", ())
-        copies = add_copy(old_copies, value, partial(self.codec.decode, self.raw)) if old_copies else (value,)
-        object.__setattr__(self, "_value_copies", copies)
+        if type(value) in READ_ONLY_TYPES and _decodes_json(self.codec):
+            return READ_ONLY_TYPES[type(value)](value)
         return value
 
     def decode(self) -> Any:
-        """Return a new copy of the value, which the caller may edit. Otherwise like `value`."""
+        """Return a new copy of `value` to edit. Its JSON objects and arrays are plain dicts and lists."""
         return None if self.raw is None else self.codec.decode(self.raw)
 
     @property
@@ -107,7 +96,7 @@ class Record(_ValueCopies):
         return record  # type: ignore[no-any-return]
 
 
-class _UnfrozenRecord(_ValueCopies):
+class _UnfrozenRecord:
     """A record under construction. The constructor of a frozen class needs a call for each field."""
 
     __slots__ = Record.__slots__
@@ -148,20 +137,6 @@ class Event:
             Record.of(record, codec),
             decode_record(previous, codec),
         )
-
-
-def copy_record(record: Record) -> Record:
-    """Return an equal record for another reader, whose edits of `value` then concern only that reader."""
-    return Record(
-        record.key,
-        record.raw,
-        record.create_revision,
-        record.mod_revision,
-        record.version,
-        record.lease,
-        record.created_at_ms,
-        record.codec,
-    )
 
 
 def decode_record(fields: WireRecord | None, codec: Codec) -> Record | None:
@@ -315,6 +290,10 @@ class _WaiterCodec:
             return data.decode() or None
         except UnicodeDecodeError:
             return data
+
+
+def _decodes_json(codec: Codec) -> bool:
+    return type(codec) is JsonCodec or (type(codec) is _WaiterCodec and _decodes_json(codec.codec))
 
 
 def with_waiter_codec(record: Record) -> Record:

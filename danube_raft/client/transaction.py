@@ -22,7 +22,8 @@ Record fields support comparison operators, and transactions can be nested:
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
+from copy import deepcopy
 from operator import index
 from typing import (
     TYPE_CHECKING,
@@ -39,8 +40,7 @@ from typing import (
     overload,
 )
 
-from danube_raft.client.discarded_call import is_result_discarded
-from danube_raft.client.lost_edit import encode_new_value
+from danube_raft.client.extension import ExtensionTracker
 from danube_raft.client.record import PutResult, Record, UnopenedLeaseId, decode_record, lease_id
 from danube_raft.client.value import Codec
 from danube_raft.errors import InvalidArgument, Uncertain
@@ -79,14 +79,21 @@ else:
 
 
 class UnencodedValue(NamedTuple):
-    """A value that the client's codec has not encoded yet."""
+    """A value that the client's codec has not encoded yet. `Key.put` does not copy a value that is wrapped in this."""
 
     value: Any
 
 
-def _defer_encoding(value: Any) -> bytes:
-    """Return a placeholder for the bytes of a value, which `Step.to_wire` replaces."""
-    return cast("bytes", UnencodedValue(value))
+def _copy_value(value: Any) -> UnencodedValue:
+    """Keep a value as it is now. It cannot be encoded yet, because the codec belongs to the client that runs it."""
+    if type(value) is UnencodedValue:
+        return value
+    if isinstance(value, memoryview):
+        return UnencodedValue(memoryview(value.tobytes()))
+    try:
+        return UnencodedValue(deepcopy(value))
+    except (TypeError, RecursionError) as error:
+        raise InvalidArgument(f"cannot copy the value for a transaction: {error}. Convert it first") from None
 
 
 _CONDITION_TRUTH_MESSAGE = (
@@ -112,12 +119,6 @@ def _reject_truth_test(message: str) -> None:
     caller_frame = sys._getframe(1).f_back  # noqa: SLF001 -- documented, and `inspect` is slow to import
     if caller_frame is None or caller_frame.f_globals.get("__name__") not in _FORMATTING_MODULES:
         raise TypeError(message)
-
-
-def _build_lost_steps_error(method_name: str) -> TypeError:
-    return TypeError(
-        f"{method_name}() returns a new transaction, so these steps would be lost: write txn = txn.{method_name}(step)"
-    )
 
 
 class Condition(NamedTuple):
@@ -194,8 +195,7 @@ class Step(Generic[ResultT_co]):
         """
         arguments = STEPS[self.name].omit_defaults(self.arguments, 0)
         return self.name, *[
-            encode_new_value(codec, argument.value) if type(argument) is UnencodedValue else argument
-            for argument in arguments
+            codec.encode(argument.value) if type(argument) is UnencodedValue else argument for argument in arguments
         ]
 
     def __bool__(self) -> bool:
@@ -288,7 +288,7 @@ class Field:
     def _build_condition(self, relation: str, expected: Any) -> Condition:
         operand: UnencodedValue | int
         if self._name == "value":
-            operand = UnencodedValue(expected)
+            operand = _copy_value(expected)
         elif isinstance(expected, UnopenedLeaseId):
             operand = lease_id(expected)  # This raises an error, instead of matching the keys without a lease.
         else:
@@ -379,7 +379,7 @@ class Key(_Comparable):
             )
         expected_by_field: dict[str, Any] = {**fields}
         if "value" in fields:
-            expected_by_field["value"] = UnencodedValue(fields["value"])
+            expected_by_field["value"] = _copy_value(fields["value"])
         if "lease" in fields:
             expected_by_field["lease"] = lease_id(fields["lease"])
         return _Conditions([Condition(field, self.name, expected) for field, expected in expected_by_field.items()])
@@ -390,7 +390,7 @@ class Key(_Comparable):
         """Return a step that sets the value of the key. Its result is a `PutResult`.
 
         Args:
-            value: The value. It is not copied: the client encodes it when it receives the transaction.
+            value: The value. The step keeps a deep copy, so later edits do not affect it.
             lease: A lease or lease ID to attach the key to.
             prev: Include the previous record in the result.
             keep_lease: True keeps the key's lease or TTL, and the key must exist. False makes the key permanent.
@@ -398,7 +398,11 @@ class Key(_Comparable):
         """
         lease = (lease_id(lease) or OMITTED) if keep_lease is None else check_lease_choice(lease, keep_lease)
         step = PutStep(
-            key=self.name, value=_defer_encoding(value), prev=prev, lease=lease, keep_lease=keep_lease is True
+            key=self.name,
+            value=cast("bytes", _copy_value(value)),
+            prev=prev,
+            lease=lease,
+            keep_lease=keep_lease is True,
         )
         return _build_step(step, PutResult.of)
 
@@ -551,15 +555,7 @@ class Nested(Step["Outcome"]):
         return self.txn.to_wire(codec).to_step()
 
 
-class Txn(NamedTuple):
-    """An immutable transaction with conditions and two branches. Create it with `when`, and run it with `txn`.
-
-    Conditions and steps refer to their values without copying them. A client encodes all values of both branches once
-    per run, when `txn` or `txn_many` receives the transaction. Later changes to a value affect only later runs.
-
-    `then` and `otherwise` raise `TypeError` if their result is discarded, and so does a truth test.
-    """
-
+class _TxnFields(NamedTuple):
     conditions: tuple[Condition, ...] = ()
     """The conditions, all of which must hold for the `then` branch to run."""
     steps: tuple[Step[Any], ...] = ()
@@ -567,24 +563,41 @@ class Txn(NamedTuple):
     else_steps: tuple[Step[Any], ...] = ()
     """The steps of the `otherwise` branch."""
 
+
+class Txn(_TxnFields):
+    """An immutable transaction with conditions and two branches. Create it with `when`, and run it with `txn`.
+
+    `then` and `otherwise` return an extension, so write `txn = txn.then(step)`. If the thread that built a
+    transaction drops an extension without running it or a further extension, running that transaction raises
+    `TypeError`, because steps would be lost. Its other extensions still run, so `base.then()` runs a shared base whose
+    extensions are optional.
+
+    A truth test raises `TypeError`.
+    """
+
+    _tracker: ExtensionTracker | None = None
+
     def __bool__(self) -> bool:
         _reject_truth_test(_STEP_TRUTH_MESSAGE)
         return True
 
-    def then(self, *steps: Step[Any] | Txn) -> Txn:
-        """Return a copy that also runs these steps or nested transactions if all conditions hold."""
-        if is_result_discarded("then"):
-            raise _build_lost_steps_error("then")
-        return Txn(self.conditions, self.steps + _as_steps(steps), self.else_steps)
+    def __getstate__(self) -> None:
+        """Count a copy or pickle as a run, because it may run in another process."""
+        if self._tracker is not None:
+            self._tracker.mark_used()
 
-    def otherwise(self, *steps: Step[Any] | Txn) -> Txn:
-        """Return a copy that also runs these steps or nested transactions if any condition fails."""
-        if is_result_discarded("otherwise"):
-            raise _build_lost_steps_error("otherwise")
-        return Txn(self.conditions, self.steps, self.else_steps + _as_steps(steps))
+    def then(self, *steps: Step[Any] | Txn | Iterable[Step[Any] | Txn]) -> Txn:
+        """Return a copy that also runs these steps, nested transactions or iterables of them if all conditions hold."""
+        return _track(Txn(self.conditions, self.steps + _as_steps("then", steps), self.else_steps), self._tracker)
+
+    def otherwise(self, *steps: Step[Any] | Txn | Iterable[Step[Any] | Txn]) -> Txn:
+        """Return a copy that also runs these steps, nested transactions or iterables of them if a condition fails."""
+        return _track(Txn(self.conditions, self.steps, self.else_steps + _as_steps("otherwise", steps)), self._tracker)
 
     def to_wire(self, codec: Codec) -> TxnOp:
-        """Return the wire operation. For internal use."""
+        """Return the wire operation for a run. For internal use."""
+        if self._tracker is not None:
+            self._tracker.start_run()
         return TxnOp(
             compare=tuple([condition.to_wire(codec) for condition in self.conditions]),
             then=tuple([step.to_wire(codec) for step in self.steps]),
@@ -651,7 +664,7 @@ class Outcome:
         return f"Outcome(held={self.held}, revision={self.revision}, results={self.results})"
 
 
-def when(*conditions: Condition | Sequence[Condition]) -> Txn:
+def when(*conditions: Condition | Iterable[Condition | Iterable[Condition]]) -> Txn:
     """Start building a transaction. Add its branches with `.then(*steps)` and `.otherwise(*steps)`.
 
     ```python
@@ -660,22 +673,41 @@ def when(*conditions: Condition | Sequence[Condition]) -> Txn:
     ```
 
     Args:
-        *conditions: Conditions, or sequences of conditions, that must all hold for the `then` branch to run. Without
+        *conditions: Conditions, or iterables of conditions, that must all hold for the `then` branch to run. Without
             conditions, the `then` branch always runs. Separate them with commas.
     """
-    flat_conditions: list[Condition] = []
-    for condition in conditions:
-        if isinstance(condition, Condition):
-            flat_conditions.append(condition)
-        elif isinstance(condition, bool):
-            raise InvalidArgument(
-                f"when() takes conditions such as key.exists(), not {condition}. To negate a condition, use its "
-                "opposite, such as key.is_absent() or !=, or put the steps in otherwise()"
-            )
-        else:
-            flat_conditions += condition
-    return Txn(tuple(flat_conditions))
+    return _track(Txn(tuple(_flatten("when", conditions, Condition))), None)
 
 
-def _as_steps(steps: tuple[Step[Any] | Txn, ...]) -> tuple[Step[Any], ...]:
+def _track(txn: Txn, base_tracker: ExtensionTracker | None) -> Txn:
+    txn._tracker = ExtensionTracker(base_tracker)  # noqa: SLF001 -- a tuple's constructor takes only its fields
+    return txn
+
+
+def _as_steps(method_name: str, arguments: Iterable[Any]) -> tuple[Step[Any], ...]:
+    steps = _flatten(method_name, arguments, (Step, Txn))
     return tuple([Nested(step) if isinstance(step, Txn) else step for step in steps])
+
+
+def _flatten(function_name: str, arguments: Iterable[Any], item_type: type | tuple[type, ...]) -> list[Any]:
+    """Return the items among the arguments and in their iterables. Raises InvalidArgument for anything else."""
+    items = []
+    for argument in arguments:
+        if isinstance(argument, item_type):
+            items.append(argument)
+        elif isinstance(argument, Iterable) and not isinstance(argument, str | bytes | Condition | Txn):
+            items += _flatten(function_name, argument, item_type)
+        else:
+            raise _build_argument_error(function_name, argument)
+    return items
+
+
+def _build_argument_error(function_name: str, argument: Any) -> InvalidArgument:
+    if function_name != "when":
+        return InvalidArgument(f"{function_name}() takes steps such as key.put(value), not {type(argument).__name__}")
+    if isinstance(argument, bool):
+        return InvalidArgument(
+            f"when() takes conditions such as key.exists(), not {argument}. To negate a condition, use its "
+            "opposite, such as key.is_absent() or !=, or put the steps in otherwise()"
+        )
+    return InvalidArgument(f"when() takes conditions such as key.exists(), not {type(argument).__name__}")

@@ -42,7 +42,12 @@ _decode_json_rejecting_duplicates = json.JSONDecoder(object_pairs_hook=_build_ob
 class Codec(Protocol):
     """Converts values to and from bytes. Raises `InvalidArgument` for a value that it cannot convert.
 
-    This example stores instances of a dataclass or pydantic model, including types that JSON lacks, such as datetimes:
+    This example stores a dataclass, including types that JSON lacks. It is frozen, so that an edit of `record.value`
+    raises an error instead of being lost:
+
+        @dataclasses.dataclass(frozen=True)
+        class Job:
+            due: datetime.date
 
         class Jobs:
             adapter = pydantic.TypeAdapter(Job)

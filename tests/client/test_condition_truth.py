@@ -1,4 +1,4 @@
-"""A truth test of a part of a transaction raises TypeError, and so does a discarded branch. Nothing else does."""
+"""A truth test of a part of a transaction raises TypeError. Nothing else does."""
 
 import copy
 import dataclasses
@@ -56,40 +56,6 @@ def test_step_can_be_handled_as_data(step):
     assert step in {step}
     assert [None, KEY.delete(), step].index(step) == 2
     assert mock.call(step) == mock.call(step)
-
-
-@pytest.mark.parametrize(
-    "statement",
-    [
-        "txn.then(step)",
-        "txn.otherwise(step)",
-        "txn.then(*[step])",
-        "txn.then(step).otherwise(step)",
-        "(txn\n.then(step)\n.otherwise(step))",
-        "(txn\n.then(*[step]))",
-        "for _ in range(2): txn.then(step)",
-        "txn.steps or txn.then(step)",
-        "for _ in range(2):\n txn.then(step) if txn.conditions else None\n count = 1",
-        "def add(): [txn][0].then(step)\nadd()",
-    ],
-)
-def test_discarded_branch_raises(statement):
-    code = compile(statement, "app", "exec")
-    # The interpreter specializes code that runs often.
-    for _ in range(100):
-        with pytest.raises(TypeError, match=r"write txn = txn\.(then|otherwise)\(step\)"):
-            exec(code, {"txn": when(ABSENT), "step": KEY.get()})
-
-
-def test_shared_base_can_be_extended_and_its_extensions_dropped():
-    base, steps = when(FENCE), [KEY.get(), KEY.delete()]
-    txns = [base.then(step) for step in steps]
-    txns.append(base.then(*steps))
-    txns.extend(map(base.then, steps))
-    txns.append(base.then(*steps) if steps else base)
-    _ = base.otherwise(*steps)
-    assert [len(txn.steps) for txn in txns] == [1, 1, 2, 1, 1, 2]
-    assert (base.steps, base.else_steps) == ((), ())
 
 
 @dataclasses.dataclass(frozen=True)

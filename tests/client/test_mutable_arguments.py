@@ -8,11 +8,13 @@ import inspect
 import json
 import pickle
 import random
+from types import SimpleNamespace
 
 import pytest
 
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, errors, when
 from danube_raft.client.core import comparison
+from danube_raft.client.value import RAW
 from tests.support.suite.seeds import series
 
 OPERATIONS = 50
@@ -191,16 +193,28 @@ async def test_modified_arguments_do_not_change_what_is_stored(danube_node, clie
         await close(store)
 
 
-def test_reused_transaction_encodes_current_values_on_each_run(open_store, danube_node):
-    row = {"n": 0}
-    txn = when().then(Key("/a").put(row))
+def test_steps_and_conditions_keep_their_values_as_at_the_call(open_store, danube_node):
+    row = {"ids": [0]}
+    steps = [Key(f"/{row['ids'][0]}").put(row) for row["ids"][0] in range(3)]
+    txn = when(Key("/2").has(value=row), Key("/2").value == row).then(Key("/a").put(row))
+    row["ids"].clear()
     with open_store(danube_node.endpoint, TIMEOUT_MS) as store:
-        pickled = pickle.dumps(txn)
-        for row["n"] in (1, 2):
-            store.txn(txn)
-            assert store.get("/a").value == row
-        store.txn(pickle.loads(pickled))
-        assert store.get("/a").value == {"n": 0}
+        store.txn(when().then(steps))
+        assert store.txn(txn)
+        assert store.txn(pickle.loads(pickle.dumps(txn)))
+        assert [record.value["ids"] for record in store.get_prefix("/")] == [[0], [1], [2], [2]]
+
+
+def test_step_keeps_the_bytes_of_a_reused_buffer():
+    buffer = bytearray(b"a")
+    txn = when().then(Key("/a").put(buffer), Key("/b").put(memoryview(buffer)))
+    buffer[:] = b"z"
+    assert [step[2] for step in txn.to_wire(RAW).then] == [b"a", b"a"]
+
+
+def test_step_rejects_a_value_that_cannot_be_copied():
+    with pytest.raises(errors.InvalidArgument, match="cannot copy the value"):
+        Key("/a").put({"ids": (number for number in range(3))})
 
 
 def test_put_many_copies_reused_raw_buffer_when_it_is_yielded(open_store, node):
@@ -236,3 +250,12 @@ def test_mutable_buffer_as_key_or_encoded_value_is_rejected(open_store, node, bu
                 with pytest.raises(errors.InvalidArgument):
                     getattr(store, method)(*args)
     assert {request[1] for request in node.requests} == {"range"}
+
+
+def test_direct_write_does_not_copy_its_value(open_store, danube_node):
+    codec = SimpleNamespace(encode=bytes, decode=list)
+    with open_store(danube_node.endpoint, TIMEOUT_MS, codec=codec) as store:
+        store.update("/a", lambda _: (number for number in [1]))
+        store.put("/a", (number for number in [2]), keep_lease=True)
+        record = store.get("/a")
+        assert (record.value, record.version) == ([2], 2)

@@ -15,7 +15,7 @@ from danube_raft.client.aio.shared_lease_lock import create_lock
 from danube_raft.client.aio.watch import AsyncWatch
 from danube_raft.client.core.operation import empty_read
 from danube_raft.client.core.retry_policy import MAX_RETRY_BACKOFF_MS, RETRY_BACKOFF_MIN_MS, TRANSIENT_ERRORS
-from danube_raft.client.record import DELETE, Listing, Record, copy_record, find_lock_holder
+from danube_raft.client.record import DELETE, Listing, Record, find_lock_holder
 from danube_raft.errors import DanubeRaftError
 from danube_raft.wire.byte_key import to_plain_string
 from danube_raft.wire.client import LINEARIZABLE
@@ -63,7 +63,7 @@ class AsyncElection:
         async with aclosing(self._follow_leader()) as leaders:
             async for leader in leaders:
                 if is_first or leader != last_leader:
-                    yield None if leader is None else copy_record(leader)
+                    yield leader
                 is_first = False
                 last_leader = leader
 

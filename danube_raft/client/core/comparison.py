@@ -20,9 +20,17 @@ from typing import Any, SupportsIndex, TypeVar
 
 from danube_raft.client.core import operation
 from danube_raft.client.core.operation import Request, build_request
-from danube_raft.client.lost_edit import encode_new_value
 from danube_raft.client.record import Record, SwapResult, lease_id
-from danube_raft.client.transaction import Condition, Key, Nested, Outcome, Txn, check_lease_choice, when
+from danube_raft.client.transaction import (
+    Condition,
+    Key,
+    Nested,
+    Outcome,
+    Txn,
+    UnencodedValue,
+    check_lease_choice,
+    when,
+)
 from danube_raft.client.value import RAW, Codec, are_equal, stores_json
 from danube_raft.errors import Compacted, InvalidArgument, Timeout
 from danube_raft.wire.client import validate_before_sending
@@ -57,7 +65,7 @@ def compare_and_swap(
     op = CompareAndSwapOp(
         key=key,
         expected=operation.encode_expected(codec, expected),
-        new=encode_new_value(codec, new),
+        new=codec.encode(new),
         ttl_ms=OMITTED if ttl_ms is None and keep_lease is None else ttl_ms,
     )
     lease_number = lease_id(lease) if keep_lease is None else check_lease_choice(lease, keep_lease)
@@ -136,7 +144,7 @@ def replace_record(codec: Codec, key: str | bytes, record: Record | None, new: A
 
     target = Key(key)
     condition = target.is_absent() if record is None else target.has(mod_revision=record.mod_revision)
-    step = target.put(new, keep_lease=record is not None and record.lease != 0)
+    step = target.put(UnencodedValue(new), keep_lease=record is not None and record.lease != 0)
     return build_request(when(condition).then(step).to_wire(codec), lambda result: result.succeeded)
 
 

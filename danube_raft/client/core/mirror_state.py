@@ -44,7 +44,7 @@ from weakref import ref
 from sortedcontainers import SortedList
 
 from danube_raft.client.core.link import FORKED_MESSAGE, ITEMS_PER_YIELD, yield_control
-from danube_raft.client.record import DELETE, PUT, Event, Record, copy_record
+from danube_raft.client.record import DELETE, PUT, Event, Record
 from danube_raft.client.runtime.claim_lock import ClaimLock
 from danube_raft.client.state import HOW_TO_OPEN
 from danube_raft.errors import DanubeRaftError, Rejected, RequestTooLarge
@@ -126,7 +126,7 @@ class MirrorContents:
                 if previous_record is not None:
                     deleted_keys.append(key)
             if self.builds_events:
-                events.append(Event(DELETE if raw_value is None else PUT, copy_record(record), previous_record))
+                events.append(Event(DELETE if raw_value is None else PUT, record, previous_record))
             if visited_count % ITEMS_PER_YIELD == 0:
                 await yield_control()
 
@@ -253,7 +253,7 @@ class MirrorMapping(Mapping[str, Record]):  # noqa: PLW1641 -- a mapping is not 
         if record is None:
             self._contents.raise_if_unreadable()
             raise KeyError(key)
-        return copy_record(record)
+        return record
 
     def __len__(self) -> int:
         count = self._contents.lock.run(lambda: self._contents.count)
@@ -274,7 +274,7 @@ class MirrorMapping(Mapping[str, Record]):  # noqa: PLW1641 -- a mapping is not 
         return super().__eq__(other)
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._select(""))
+        return iter(self.copy(""))
 
     def items(self) -> ItemsView[str, Record]:
         """Return all keys and records in key order, from a single revision."""
@@ -286,10 +286,6 @@ class MirrorMapping(Mapping[str, Record]):  # noqa: PLW1641 -- a mapping is not 
 
     def copy(self, prefix: str | bytes = "") -> dict[str, Record]:
         """Return a dict of the records whose keys start with `prefix`, in key order and from a single revision."""
-        return {key: copy_record(record) for key, record in self._select(prefix).items()}
-
-    def _select(self, prefix: str | bytes) -> dict[str, Record]:
-        """Like `copy`, but with the mirror's own records, which no reader may receive."""
         prefix = to_key(prefix) if isinstance(prefix, bytes) else prefix
         contents = self._contents
 
@@ -307,7 +303,7 @@ class MirrorMapping(Mapping[str, Record]):  # noqa: PLW1641 -- a mapping is not 
 
     def children(self, path: str | bytes | None = None) -> list[str]:
         """Return the keys under `path`, like the client's `get_children`. `path` defaults to the mirror's prefix."""
-        return list(self._select(children_prefix(self._contents.prefix if path is None else path)))
+        return list(self.copy(children_prefix(self._contents.prefix if path is None else path)))
 
     @property
     def revision(self) -> int:

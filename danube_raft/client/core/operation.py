@@ -12,7 +12,6 @@ import secrets
 from collections.abc import Callable, Sequence
 from typing import Any, Generic, NamedTuple, SupportsIndex, TypeVar, cast
 
-from danube_raft.client.lost_edit import encode_new_value
 from danube_raft.client.record import (
     LeaseInfo,
     LockInfo,
@@ -26,7 +25,7 @@ from danube_raft.client.record import (
     lease_id,
     with_waiter_codec,
 )
-from danube_raft.client.transaction import Key, Outcome, Txn, check_lease_choice, when
+from danube_raft.client.transaction import Key, Outcome, Txn, UnencodedValue, check_lease_choice, when
 from danube_raft.client.value import JSON, RAW, Codec
 from danube_raft.errors import InvalidArgument, LeaseNotFound, Uncertain
 from danube_raft.wire import arguments
@@ -176,11 +175,11 @@ def put(
         prev = prev or option is MetaOptions.WITH_PREV_KEY
     if keep_lease:
         # Only the step can keep a lease.
-        transaction = when().then(Key(key).put(value, lease=lease, prev=prev, keep_lease=keep_lease))
+        transaction = when().then(Key(key).put(UnencodedValue(value), lease=lease, prev=prev, keep_lease=keep_lease))
         return build_request(transaction.to_wire(codec), lambda result: transaction.outcome(result, codec)[0])
 
     lease = (lease_id(lease) or OMITTED) if keep_lease is None else check_lease_choice(lease, keep_lease)
-    op = PutOp(key=key, value=encode_new_value(codec, value), prev=prev, lease=lease)
+    op = PutOp(key=key, value=codec.encode(value), prev=prev, lease=lease)
     return new_tuple(Request, (op.declaration.name, op.to_wire(), lambda values: PutResult.of(values, codec)))
 
 
@@ -190,7 +189,7 @@ def put_with_ttl(codec: Codec, key: str | bytes, value: Any, ttl_ms: int, prev: 
     def convert(result: PutWithTtlResult) -> PutResult:
         return PutResult(result.mod_revision, result.version, decode_record(result.previous, codec), result.renewed)
 
-    return build_request(PutWithTtlOp(key=key, value=encode_new_value(codec, value), ttl_ms=ttl_ms, prev=prev), convert)
+    return build_request(PutWithTtlOp(key=key, value=codec.encode(value), ttl_ms=ttl_ms, prev=prev), convert)
 
 
 def encode_expected(codec: Codec, expected: Any) -> bytes | int | None:
@@ -282,7 +281,7 @@ def next_lease_page_first_id(first_id: int, page: list[LeaseInfo]) -> int | None
 def encode_lock_value(codec: Codec, value: Any) -> bytes:
     """Encode the value of a lock's key."""
     # With JSON, None is stored as null, because an empty value could not be decoded. Other codecs may not encode None.
-    return b"" if value is None and codec is not JSON else encode_new_value(codec, value)
+    return b"" if value is None and codec is not JSON else codec.encode(value)
 
 
 def lock(name: str, lease: int, wait_ms: int, encoded_value: bytes) -> Request[LockResult]:

@@ -13,7 +13,7 @@ from typing import Any
 
 from danube_raft.client.core.operation import empty_read
 from danube_raft.client.core.retry_policy import MAX_RETRY_BACKOFF_MS, RETRY_BACKOFF_MIN_MS, TRANSIENT_ERRORS
-from danube_raft.client.record import DELETE, Listing, Record, copy_record, find_lock_holder
+from danube_raft.client.record import DELETE, Listing, Record, find_lock_holder
 from danube_raft.client.sync.channel import sleep_ms
 from danube_raft.client.sync.lease import Lease, Lock
 from danube_raft.client.sync.requests import StoreBase
@@ -65,7 +65,7 @@ class Election:
         with closing(self._follow_leader()) as leaders:
             for leader in leaders:
                 if is_first or leader != last_leader:
-                    yield None if leader is None else copy_record(leader)
+                    yield leader
                 is_first = False
                 last_leader = leader
 
