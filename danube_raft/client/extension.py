@@ -14,8 +14,11 @@ No report depends on timing:
 from __future__ import annotations
 
 from functools import partial
-from threading import current_thread
+from threading import local
 from weakref import ref
+
+_THREAD_LOCAL = local()
+"""Its `__dict__` identifies a thread. Thread IDs are reused, and `current_thread` registers foreign threads forever."""
 
 
 class ExtensionTracker:
@@ -25,7 +28,7 @@ class ExtensionTracker:
 
     def __init__(self, base: ExtensionTracker | None) -> None:
         self.base = base
-        self.thread = current_thread()
+        self.thread = _THREAD_LOCAL.__dict__
         self.drop_report: ref[ExtensionTracker] | None = None
         """The dead reference to a dropped extension's tracker."""
         self.drop_reporter: ref[ExtensionTracker] | None = None

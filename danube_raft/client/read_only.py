@@ -1,7 +1,7 @@
 """Read-only JSON objects and arrays, which `Record.value` returns.
 
-They are subclasses of dict and list, so that code which only reads cannot tell the difference. Copies and pickles are
-plain dicts and lists.
+They are subclasses of dict and list, so that code which reads them keeps working. Deep copies and pickles are plain at
+every depth. Code that bypasses a subclass's methods, as `heapq` and `dict.clear(value)` do, is not stopped.
 
 The JSON parser builds only plain lists, and converting all of them would double the time of a large value. Each level
 is therefore converted when it is first read: a *lazy* container makes its direct children read-only, and then becomes
@@ -68,12 +68,21 @@ def _read_list(method: Callable[..., Any]) -> Callable[..., Any]:
 
 class _LazyDict(ReadOnlyDict):
     __slots__ = ()
-    __getitem__ = _read_dict(dict.__getitem__)
-    get = _read_dict(dict.get)
     items = _read_dict(dict.items)
     values = _read_dict(dict.values)
     # With its own `__iter__`, a dict is copied through `__getitem__`, as in `{**value}`, `copy` and `|`.
     __iter__ = _read_dict(dict.__iter__)
+
+    def __getitem__(self, name: str) -> Any:
+        """Convert only this child, because most readers need only a few members of an object."""
+        child = dict.__getitem__(self, name)
+        if type(child) in READ_ONLY_TYPES:
+            child = READ_ONLY_TYPES[type(child)](child)
+            dict.__setitem__(self, name, child)
+        return child
+
+    def get(self, name: str, default: Any = None, /) -> Any:
+        return self[name] if name in self else default  # noqa: SIM401 -- this is `get`
 
 
 class _LazyList(ReadOnlyList):

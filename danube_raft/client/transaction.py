@@ -88,14 +88,24 @@ def _copy_value(value: Any) -> UnencodedValue:
     """Keep a value as it is now. It cannot be encoded yet, because the codec belongs to the client that runs it."""
     if type(value) is UnencodedValue:
         return value
-    if isinstance(value, memoryview):
-        return UnencodedValue(memoryview(value.tobytes()))
     try:
-        return UnencodedValue(deepcopy(value))
+        return UnencodedValue(_copy_deeply(value))
     except (TypeError, RecursionError) as error:
         raise InvalidArgument(f"cannot copy the value for a transaction: {error}. Convert it first") from None
 
 
+def _copy_deeply(value: Any) -> Any:
+    """Like `deepcopy`, which is several times slower for JSON, and rejects a memoryview."""
+    if type(value) in _IMMUTABLE_TYPES:
+        return value
+    if type(value) is dict:
+        return {name: _copy_deeply(child) for name, child in value.items()}
+    if type(value) is list:
+        return [_copy_deeply(child) for child in value]
+    return memoryview(value.tobytes()) if type(value) is memoryview else deepcopy(value)
+
+
+_IMMUTABLE_TYPES = frozenset([str, bytes, int, float, bool, type(None)])
 _CONDITION_TRUTH_MESSAGE = (
     "a transaction condition has no truth value, because only the cluster evaluates it. Write when(a, b) for "
     "`a and b`, when(key.version > 5, key.version < 9) for a range, when(a).then(step).otherwise(when(b).then(step)) "

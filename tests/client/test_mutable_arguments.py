@@ -212,9 +212,19 @@ def test_step_keeps_the_bytes_of_a_reused_buffer():
     assert [step[2] for step in txn.to_wire(RAW).then] == [b"a", b"a"]
 
 
+def test_step_keeps_the_fields_of_a_custom_object():
+    job = SimpleNamespace(ids=[1])
+    txn = when().then(Key("/a").put([job]))
+    job.ids.clear()
+    assert txn.to_wire(SimpleNamespace(encode=lambda jobs: bytes(jobs[0].ids))).then[0][2] == b"\1"
+
+
 def test_step_rejects_a_value_that_cannot_be_copied():
-    with pytest.raises(errors.InvalidArgument, match="cannot copy the value"):
-        Key("/a").put({"ids": (number for number in range(3))})
+    cycle = []
+    cycle.append(cycle)
+    for value in ({"ids": (number for number in range(3))}, cycle):
+        with pytest.raises(errors.InvalidArgument, match="cannot copy the value"):
+            Key("/a").put(value)
 
 
 def test_put_many_copies_reused_raw_buffer_when_it_is_yielded(open_store, node):

@@ -246,12 +246,13 @@ class MirrorMapping(Mapping[str, Record]):  # noqa: PLW1641 -- a mapping is not 
         self._contents = contents
 
     def __getitem__(self, key: str | bytes) -> Record:
+        contents = self._contents
         # The first listing could arrive between a failed lookup and a later check.
-        if not self._contents.is_loaded:
-            self._contents.raise_if_unreadable()
-        record = self._contents.records.get(to_key(key) if isinstance(key, bytes) else key)
+        if not contents.is_loaded:
+            contents.raise_if_unreadable()
+        record = contents.records.get(to_key(key) if isinstance(key, bytes) else key)
         if record is None:
-            self._contents.raise_if_unreadable()
+            contents.raise_if_unreadable()
             raise KeyError(key)
         return record
 
