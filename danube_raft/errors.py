@@ -125,8 +125,11 @@ class Overloaded(Rejected):
     code = 13
 
 
-class Timeout(Rejected):
-    """A read or a wait timed out, or a write timed out before it left the node that had accepted it."""
+class Timeout(Rejected, TimeoutError):
+    """A read or a wait timed out, or a write timed out before it left the node that had accepted it.
+
+    It is also a `TimeoutError`, and therefore an `OSError`. A write that may have been applied raises `Uncertain`.
+    """
 
     code = 14
 

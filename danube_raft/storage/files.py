@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Literal, Protocol
 
-from danube_raft.errors import DiskFailed, DiskFull
+from danube_raft.errors import DiskFailed, DiskFull, Timeout
 from danube_raft.storage.ownership import describe_wrong_owner
 
 _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
@@ -84,6 +84,9 @@ def convert_os_errors(path: Path | ReadableFile, operation: str) -> Iterator[Non
     """Convert OSError to DiskFailed, with the operation and the path in the message."""
     try:
         yield
+    except Timeout:
+        # A request in the block has timed out, which says nothing about the disk.
+        raise
     except OSError as error:
         raise disk_error(error, f"cannot {operation} {path}: {describe_os_error(error)}") from None
 

@@ -581,6 +581,8 @@ class AsyncLock(AsyncLease):
         try:
             with CancelScope() as self._acquire_cancel_scope:
                 await self._acquire(deadline)
+        except Timeout:
+            raise
         except TimeoutError:
             raise Rejected(f"the lock {self._name} was closed before it was acquired") from None
         finally:

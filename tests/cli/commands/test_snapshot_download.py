@@ -193,3 +193,12 @@ def test_snapshot_save_does_not_fail_over_if_local_disk_is_full(run, tmp_path, f
     endpoints = ("--endpoints", "127.0.0.1:1,127.0.0.1:2")
     assert run("snapshot", "save", str(tmp_path / "out"), *endpoints).code == DiskFull.exit_code
     assert len(failures) == 1
+
+
+def test_timeout_of_a_chunk_is_not_reported_as_a_disk_failure(store, tmp_path):
+    def time_out(_meta, _offset):
+        raise Timeout("no response")
+
+    store.snapshot_chunk = time_out
+    with pytest.raises(Timeout, match="no response"):
+        snapshot_download.save(store, tmp_path / "out.snap", 1_000)
