@@ -148,3 +148,17 @@ def test_etcd_port_drops_leases_and_takes_steps_unasked(store, etcd_address):
 
     store.put_many({f"/k/{number}": number for number in range(MAX_KEYS + 1)})
     assert post("deleterange", key=b"/k/", range_end=b"/k0")["deleted"] == str(MAX_KEYS + 1)
+
+
+def test_put_with_ttl_ms_sets_and_renews_a_ttl(danube_node, open_store):
+    with open_store(danube_node.endpoint) as store:
+        store.put("/beat", 1)
+        assert store.put("/beat", 2, ttl_ms=60_000, prev=True).previous.value == 1
+        assert store.put("/beat", 2, ttl_ms=90_000).renewed
+        assert store.lease_time_to_live(store.get("/beat").lease).ttl_ms == 90_000
+
+
+@pytest.mark.parametrize("options", [{"ttl_ms": 0}, {"ttl_ms": 500, "lease": 7}, {"ttl_ms": 500, "keep_lease": True}])
+def test_put_rejects_an_invalid_or_ambiguous_ttl(store, options):
+    with pytest.raises(errors.InvalidArgument, match="ttl_ms"):
+        store.put("/beat", 1, **options)

@@ -154,6 +154,7 @@ class AsyncMetadataStore(AsyncAdminStore):
         prefix: str | bytes,
         *,
         limit: int | None = None,
+        after: str | bytes | None = None,
         revision: int | None = None,
         keys_only: bool = False,
         reverse: bool = False,
@@ -164,13 +165,15 @@ class AsyncMetadataStore(AsyncAdminStore):
         Args:
             prefix: The key prefix. An empty prefix matches all keys.
             limit: Maximum number of records to return.
+            after: Start after this key, which need not exist. For the next page, pass the last key of the previous
+                page, also with `reverse`. None or an empty key starts at the beginning.
             revision: Revision to read at. Defaults to the current revision.
             keys_only: Omit the values.
             reverse: Return the records in descending key order.
             consistency: Consistency level. Defaults to the client's level.
         """
         query = RangeOp(prefix=prefix, limit=limit, revision=revision, keys_only=keys_only, reverse=reverse)
-        return await self._list_records(query, consistency)
+        return await self._list_records(operation.start_after(query, after), consistency)
 
     async def range(
         self,
@@ -228,10 +231,18 @@ class AsyncMetadataStore(AsyncAdminStore):
                 yield page.items
 
     async def keys(
-        self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency | None = None
+        self,
+        prefix: str | bytes = "",
+        *,
+        limit: int | None = None,
+        after: str | bytes | None = None,
+        revision: int | None = None,
+        reverse: bool = False,
+        consistency: Consistency | None = None,
     ) -> list[str]:
-        """Return the keys that start with `prefix`, in order. `revision` and `consistency` work as in `get`."""
-        records = await self.get_prefix(prefix, revision=revision, keys_only=True, consistency=consistency)
+        """Return the keys that start with `prefix`, in order. The arguments work as in `get_prefix`."""
+        query = RangeOp(prefix=prefix, limit=limit, revision=revision, keys_only=True, reverse=reverse)
+        records = await self._list_records(operation.start_after(query, after), consistency)
         return [record.key for record in records]
 
     async def count(
@@ -303,6 +314,7 @@ class AsyncMetadataStore(AsyncAdminStore):
         option: MetaOptions = MetaOptions.NONE,
         *,
         prev: bool = False,
+        ttl_ms: int | None = None,
         lease: SupportsIndex = 0,
         keep_lease: bool | None = None,
     ) -> PutResult:
@@ -313,6 +325,7 @@ class AsyncMetadataStore(AsyncAdminStore):
             value: The value, which the client's codec encodes.
             option: `MetaOptions.WITH_PREV_KEY` is equivalent to `prev=True`.
             prev: Return the previous record in `PutResult.previous`.
+            ttl_ms: Time to live in milliseconds, instead of `lease`. The call then works like `put_with_ttl`.
             lease: A lease or lease ID. The key is deleted when the lease expires or is revoked.
             keep_lease: True keeps the key's lease or TTL, if it has one. The key must then exist, so that an expired
                 key does not return as a permanent one. False makes the key permanent.
@@ -321,10 +334,10 @@ class AsyncMetadataStore(AsyncAdminStore):
             The revision of the write and the new version of the key.
 
         Raises:
-            InvalidArgument: The key has a lease or TTL, and neither `lease` nor `keep_lease` was given.
+            InvalidArgument: The key has a lease or TTL, and none of the last three arguments was given.
             LeaseNotFound: The lease does not exist.
         """
-        return await self._send(operation.put(self._codec, key, value, option, prev, lease, keep_lease))
+        return await self._send(operation.put(self._codec, key, value, option, prev, lease, keep_lease, ttl_ms))
 
     async def put_with_ttl(self, key: str | bytes, value: Any, ttl_ms: int, *, prev: bool = False) -> PutResult:
         """Set the value of a key that expires unless it is written again.

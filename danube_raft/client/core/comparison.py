@@ -69,12 +69,10 @@ def compare_and_swap(
         ttl_ms=OMITTED if ttl_ms is None and keep_lease is None else ttl_ms,
     )
     lease_number = lease_id(lease) if keep_lease is None else check_lease_choice(lease, keep_lease)
+    if ttl_ms is not None:
+        operation.check_ttl_choice("compare_and_swap", lease_number, keep_lease)
     needs_txn = lease_number or keep_lease
     if needs_txn:
-        if ttl_ms is not None:
-            raise InvalidArgument(
-                f"compare_and_swap takes ttl_ms or {'keep_lease=True' if keep_lease else 'lease'}, not both"
-            )
         validate_before_sending(op.declaration.name, op.to_wire())
 
     while True:

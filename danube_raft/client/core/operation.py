@@ -29,7 +29,7 @@ from danube_raft.client.transaction import Key, Outcome, Txn, UnencodedValue, ch
 from danube_raft.client.value import JSON, RAW, Codec
 from danube_raft.errors import InvalidArgument, LeaseNotFound, Uncertain
 from danube_raft.wire import arguments
-from danube_raft.wire.byte_key import prefix_end, to_key, to_plain_string
+from danube_raft.wire.byte_key import AnyKey, next_key, prefix_end, to_key, to_plain_string
 from danube_raft.wire.cluster_operations import (
     ChangeMembersOp,
     DigestReportsOp,
@@ -168,11 +168,15 @@ def put(
     prev: bool,
     lease: SupportsIndex,
     keep_lease: bool | None = None,
+    ttl_ms: int | None = None,
 ) -> Request[PutResult]:
     """Store a value."""
     if option is not _NO_OPTION:
         check_option(option)
         prev = prev or option is MetaOptions.WITH_PREV_KEY
+    if ttl_ms is not None:
+        check_ttl_choice("put", lease, keep_lease)
+        return put_with_ttl(codec, key, value, ttl_ms, prev)
     if keep_lease:
         # Only the step can keep a lease.
         transaction = when().then(Key(key).put(UnencodedValue(value), lease=lease, prev=prev, keep_lease=keep_lease))
@@ -181,6 +185,12 @@ def put(
     lease = (lease_id(lease) or OMITTED) if keep_lease is None else check_lease_choice(lease, keep_lease)
     op = PutOp(key=key, value=codec.encode(value), prev=prev, lease=lease)
     return new_tuple(Request, (op.declaration.name, op.to_wire(), lambda values: PutResult.of(values, codec)))
+
+
+def check_ttl_choice(method_name: str, lease: SupportsIndex, keep_lease: bool | None) -> None:
+    """Raise InvalidArgument if a write that has `ttl_ms` also names or keeps a lease."""
+    if keep_lease or lease_id(lease):
+        raise InvalidArgument(f"{method_name} takes ttl_ms or {'keep_lease=True' if keep_lease else 'lease'}, not both")
 
 
 def put_with_ttl(codec: Codec, key: str | bytes, value: Any, ttl_ms: int, prev: bool) -> Request[PutResult]:
@@ -344,6 +354,16 @@ def empty_read() -> Request[None]:
 def list_records(codec: Codec, query: RangeOp, max_items: int | None = None) -> Request[ResultPage[Record]]:
     """List records, up to `max_items` in total across all pages. `query.limit` applies to each page."""
     return _list_page(query, lambda result: [Record.of(fields, codec) for fields in result.records], max_items)
+
+
+def start_after(query: RangeOp, after: str | bytes | None) -> RangeOp:
+    """Restrict a query to the keys that follow `after` in its order."""
+    if after is None:
+        return query
+    key = arguments.check_prefix("after", after) or after
+    if not key:
+        return query
+    return query._replace(end=key) if query.reverse else query._replace(start=next_key(cast("AnyKey", key)))
 
 
 def count_keys(query: RangeOp) -> Request[ResultPage[int]]:

@@ -146,6 +146,7 @@ class MetadataStore(AdminStore):
         prefix: str | bytes,
         *,
         limit: int | None = None,
+        after: str | bytes | None = None,
         revision: int | None = None,
         keys_only: bool = False,
         reverse: bool = False,
@@ -156,13 +157,15 @@ class MetadataStore(AdminStore):
         Args:
             prefix: The key prefix. An empty prefix matches all keys.
             limit: Maximum number of records to return.
+            after: Start after this key, which need not exist. For the next page, pass the last key of the previous
+                page, also with `reverse`. None or an empty key starts at the beginning.
             revision: Revision to read at. Defaults to the current revision.
             keys_only: Omit the values.
             reverse: Return the records in descending key order.
             consistency: Consistency level. Defaults to the client's level.
         """
         query = RangeOp(prefix=prefix, limit=limit, revision=revision, keys_only=keys_only, reverse=reverse)
-        return self._list_records(query, consistency)
+        return self._list_records(operation.start_after(query, after), consistency)
 
     def range(
         self,
@@ -220,10 +223,18 @@ class MetadataStore(AdminStore):
                 yield page.items
 
     def keys(
-        self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency | None = None
+        self,
+        prefix: str | bytes = "",
+        *,
+        limit: int | None = None,
+        after: str | bytes | None = None,
+        revision: int | None = None,
+        reverse: bool = False,
+        consistency: Consistency | None = None,
     ) -> list[str]:
-        """Return the keys that start with `prefix`, in order. `revision` and `consistency` work as in `get`."""
-        records = self.get_prefix(prefix, revision=revision, keys_only=True, consistency=consistency)
+        """Return the keys that start with `prefix`, in order. The arguments work as in `get_prefix`."""
+        query = RangeOp(prefix=prefix, limit=limit, revision=revision, keys_only=True, reverse=reverse)
+        records = self._list_records(operation.start_after(query, after), consistency)
         return [record.key for record in records]
 
     def count(
@@ -293,6 +304,7 @@ class MetadataStore(AdminStore):
         option: MetaOptions = MetaOptions.NONE,
         *,
         prev: bool = False,
+        ttl_ms: int | None = None,
         lease: SupportsIndex = 0,
         keep_lease: bool | None = None,
     ) -> PutResult:
@@ -303,6 +315,7 @@ class MetadataStore(AdminStore):
             value: The value, which the client's codec encodes.
             option: `MetaOptions.WITH_PREV_KEY` is equivalent to `prev=True`.
             prev: Return the previous record in `PutResult.previous`.
+            ttl_ms: Time to live in milliseconds, instead of `lease`. The call then works like `put_with_ttl`.
             lease: A lease or lease ID. The key is deleted when the lease expires or is revoked.
             keep_lease: True keeps the key's lease or TTL, if it has one. The key must then exist, so that an expired
                 key does not return as a permanent one. False makes the key permanent.
@@ -311,10 +324,10 @@ class MetadataStore(AdminStore):
             The revision of the write and the new version of the key.
 
         Raises:
-            InvalidArgument: The key has a lease or TTL, and neither `lease` nor `keep_lease` was given.
+            InvalidArgument: The key has a lease or TTL, and none of the last three arguments was given.
             LeaseNotFound: The lease does not exist.
         """
-        return self._send(operation.put(self._codec, key, value, option, prev, lease, keep_lease))
+        return self._send(operation.put(self._codec, key, value, option, prev, lease, keep_lease, ttl_ms))
 
     def put_with_ttl(self, key: str | bytes, value: Any, ttl_ms: int, *, prev: bool = False) -> PutResult:
         """Set the value of a key that expires unless it is written again.
