@@ -4,7 +4,7 @@
     ├── Rejected            the request was not applied
     │   ├── InvalidArgument, KeyEmpty, RequestTooLarge, TooManyOperations, DuplicateKey
     │   ├── Compacted, FutureRevision
-    │   ├── LeaseNotFound, LeaseExists
+    │   ├── LeaseNotFound, LeaseExists, ConditionFailed
     │   ├── NotLeader, NoLeader, Overloaded, Timeout, NoConnection, LearnerNotReady, NoSpace
     │   ├── MemberNotFound, MemberExists, MembersChanging, ClusterIdMismatch
     │   └── PermissionDenied, Unauthenticated, ProtocolVersion
@@ -365,6 +365,10 @@ def from_wire(code: int, message: str, details: Any = None) -> DanubeRaftError:
     if code < Fatal.code:
         return Uncertain(message, details)
     return Fatal(message, details)
+
+
+class ConditionFailed(Rejected):
+    """A condition of `update` did not hold. Only the client raises this error, so it has no wire code of its own."""
 
 
 class Incomplete(Uncertain):

@@ -24,6 +24,7 @@ from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import Connect, now_ms
 from danube_raft.client.core.mirror_state import memory_limit_error
 from danube_raft.client.core.operation import Request, ResultPage
+from danube_raft.client.core.update import UpdateQueue
 from danube_raft.client.core.watch_connection import WatchConnection
 from danube_raft.client.core.watch_protocol import WatchOptions, WatchProtocol
 from danube_raft.client.record import (
@@ -65,7 +66,7 @@ MAX_INSPECTED_LOCK_KEYS = 2_000
 class AsyncStoreBase:
     """Base class of the client, which holds its connections, session and settings.
 
-    `with_options` makes a shallow copy, so whatever changes belongs in the pool or the endpoints.
+    `with_options` makes a shallow copy, so no attribute may be assigned later.
     """
 
     def __init__(
@@ -82,6 +83,7 @@ class AsyncStoreBase:
         self._endpoints = Endpoints.parse(endpoints)
         self._pool = AsyncPool(Keyring(key, key_file))
         self._callback_gate = CallbackGate()
+        self._update_queues: dict[str | bytes, UpdateQueue] = {}
         self._original: Self | None = None
         """In a result of `with_options`, keeps the first client alive, whose end would stop the background thread."""
 

@@ -14,8 +14,6 @@ may have modified the values in the meantime.
 from __future__ import annotations
 
 from collections.abc import Generator
-from random import Random
-from types import CoroutineType
 from typing import Any, SupportsIndex, TypeVar
 
 from danube_raft.client.core import operation
@@ -27,7 +25,6 @@ from danube_raft.client.transaction import (
     Nested,
     Outcome,
     Txn,
-    UnencodedValue,
     check_lease_choice,
     when,
 )
@@ -43,8 +40,6 @@ RequestSequence = Generator[Request[Any], tuple[Any, int], T]
 
 MAX_OPTIMISTIC_ATTEMPTS = 10
 """Maximum number of optimistic attempts that `_run_txn_optimistically` makes under contention."""
-FIRST_BACKOFF_ATTEMPTS = 16
-"""The longest pause after the first conflict of an `update`, as a multiple of the attempt's duration."""
 
 
 def contention_error(timeout_ms: int) -> Timeout:
@@ -129,29 +124,6 @@ def _build_mismatch(record: Record | None) -> SwapResult:
     if record is None:
         return SwapResult(swapped=False, revision=0, version=0, current=None)
     return SwapResult(swapped=False, revision=record.mod_revision, version=record.version, current=record)
-
-
-def replace_record(codec: Codec, key: str | bytes, record: Record | None, new: Any) -> Request[bool]:
-    """Store the result of `update`'s function if the key still has `record`, and keep its lease."""
-    if new is None or isinstance(new, CoroutineType):
-        if new is not None:
-            new.close()
-        raise InvalidArgument(
-            f"cannot update {key!r}: the function must return the new value, and must not be `async def`"
-        )
-
-    target = Key(key)
-    condition = target.is_absent() if record is None else target.has(mod_revision=record.mod_revision)
-    step = target.put(UnencodedValue(new), keep_lease=record is not None and record.lease != 0)
-    return build_request(when(condition).then(step).to_wire(codec), lambda result: result.succeeded)
-
-
-def choose_backoff_ms(random: Random, attempt_ms: float, remaining_ms: float, conflict_count: int) -> float:
-    """Return the pause after the given number of conflicts. It leaves time for several more attempts.
-
-    The pause shrinks with each conflict. If it grew, the clients that have just succeeded would starve the others.
-    """
-    return random.uniform(0, min(attempt_ms * FIRST_BACKOFF_ATTEMPTS / conflict_count, remaining_ms / 4))
 
 
 def transact(codec: Codec, txn: Txn) -> RequestSequence[Outcome]:

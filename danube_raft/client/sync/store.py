@@ -8,7 +8,6 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
-from copy import deepcopy
 from functools import partial
 from types import CoroutineType
 from typing import Any, Literal, SupportsIndex, TypeVar, overload
@@ -23,6 +22,7 @@ from danube_raft.client.core.operation import (
     build_request,
 )
 from danube_raft.client.core.pipeline import Job, Pipeline
+from danube_raft.client.core.update import Turn, Update, choose_backoff_ms
 from danube_raft.client.record import (
     AuditRecord,
     Event,
@@ -46,7 +46,8 @@ from danube_raft.client.sync.managed import finish_callback
 from danube_raft.client.sync.mirror import Connection, Mirror
 from danube_raft.client.sync.reader import InputReader
 from danube_raft.client.sync.requests import StoreBase
-from danube_raft.client.transaction import Outcome, Txn
+from danube_raft.client.sync.wakeup import Wakeup
+from danube_raft.client.transaction import Condition, Outcome, Txn
 from danube_raft.errors import (
     Compacted,
     DanubeRaftError,
@@ -405,37 +406,62 @@ class MetadataStore(AdminStore):
             comparison.compare_and_swap(self._codec, key, expected, new, ttl_ms, lease, keep_lease)
         )
 
-    def update(self, key: str | bytes, function: Callable[[Any], T], *, default: Any = None) -> T:
+    def update(
+        self,
+        key: str | bytes,
+        function: Callable[[Any], T],
+        *,
+        default: Any = None,
+        ttl_ms: int | None = None,
+        lease: SupportsIndex = 0,
+        conditions: Condition | Iterable[Condition] = (),
+    ) -> T:
         """Atomically replace the value of a key with `function(value)`, and return the new value.
 
         If another client writes the key in between, `function` is called again with the new value, so it should have no
-        side effects. At most one of its results is written. The key keeps its lease or TTL.
+        side effects. At most one of its results is written.
+
+        The calls of one client for one key take turns. That wait does not count toward `timeout_ms`, and ends if no
+        earlier call has finished for half of `timeout_ms`.
 
         Args:
-            key: The key to update.
-            function: Returns the new value, which must not be None. To write nothing, it raises an exception.
+            key: The key to update. It keeps its lease or TTL, unless the call names one.
+            function: Receives a copy of the value to edit, and returns the new value, which must not be None. To write
+                nothing, it raises an exception.
             default: The value that `function` receives, as a copy, if the key does not exist.
+            ttl_ms: Time to live of the key in milliseconds. It cannot be combined with `lease` or `conditions`.
+            lease: A lease or lease ID to attach the key to.
+            conditions: Transaction conditions that must hold for the write, such as `lock.fence`.
 
         Raises:
+            ConditionFailed: A condition did not hold. Nothing was written.
+            LeaseNotFound: The key had a lease or TTL and vanished during a call that names neither, or `lease` does not
+                exist. Nothing was written.
             Timeout: Other clients kept changing the key for the client's `timeout_ms`. Nothing was written.
             Uncertain: The last result may have been written, or may still be. The call does not try again.
         """
-        deadline = now_ms() + self._timeout_ms
-        for conflict_count in itertools.count(1):
-            started_at = now_ms()
-            read = operation.get(self._codec, key, None)
-            call = self._call(read, LINEARIZABLE)
-            record = read.decode(call.fields)
-            new_value = function(deepcopy(default) if record is None else record.decode())
-            swap = comparison.replace_record(self._codec, key, record, new_value)
-            if self._send(swap, cluster_id=call.cluster_id):
-                return new_value
+        update = Update(self._codec, key, ttl_ms, lease, conditions)
+        self._pool.check_usable()
+        wakeup = Wakeup()
+        with Turn(self._update_queues, key, wakeup) as turn:
+            while wait_ms := turn.try_start(self._timeout_ms):
+                wakeup.wait(wait_ms)
 
-            now = now_ms()
-            if now >= deadline:
-                break
-            random = self._pool.session.random
-            sleep_ms(comparison.choose_backoff_ms(random, now - started_at, deadline - now, conflict_count))
+            deadline = now_ms() + self._timeout_ms
+            for conflict_count in itertools.count(1):
+                started_at = now_ms()
+                read = operation.get(self._codec, key, None)
+                call = self._call(read, LINEARIZABLE)
+                record = read.decode(call.fields)
+                new_value: T = update.apply(function, record, default, turn)
+                if self._run_request_sequence(update.write(record, new_value), call.cluster_id):
+                    return new_value
+
+                now = now_ms()
+                if now >= deadline:
+                    break
+                random = self._pool.session.random
+                sleep_ms(choose_backoff_ms(random, now - started_at, deadline - now, conflict_count))
         raise comparison.contention_error(self._timeout_ms)
 
     def allocate_monotonic_id(self, counter: str, count: int = 1) -> int:
@@ -471,11 +497,10 @@ class MetadataStore(AdminStore):
         """
         return self._send(build_request(CompactOp(revision=revision), lambda result: result.revision))
 
-    def _run_request_sequence(self, request_sequence: RequestSequence[T]) -> T:
+    def _run_request_sequence(self, request_sequence: RequestSequence[T], cluster_id: int = 0) -> T:
         """Send the requests of a sequence to a single cluster, under one shared deadline."""
         deadline = now_ms() + self._timeout_ms
         next_request: Callable[[], Request[Any]] = partial(next, request_sequence)
-        cluster_id = 0
 
         while True:
             try:
