@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from danube_raft import errors
-    from danube_raft.client.aio.election import AsyncElection
+    from danube_raft.client.aio.election import AsyncElection, AsyncObserver
     from danube_raft.client.aio.leadership import AsyncLeadershipHandle
     from danube_raft.client.aio.lease import AsyncLease, AsyncLock
     from danube_raft.client.aio.mirror import AsyncConnection, AsyncMirror
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
         VersionedValue,
     )
     from danube_raft.client.state import State
-    from danube_raft.client.sync.election import Election
+    from danube_raft.client.sync.election import Election, Observer
     from danube_raft.client.sync.leadership import LeadershipHandle
     from danube_raft.client.sync.lease import Lease, Lock
     from danube_raft.client.sync.mirror import Connection, Mirror
@@ -56,11 +56,12 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AsyncConnection", "AsyncElection", "AsyncLeadershipHandle", "AsyncLease", "AsyncLock", "AsyncMetadataStore",
-    "AsyncMirror", "AsyncWatch", "AuditRecord", "Condition", "Connection", "Consistency", "Counter", "DanubeRaftError",
-    "Election", "Event", "Fatal", "Key", "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing",
-    "Lock", "LockInfo", "MetaOptions", "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "PutResult",
-    "QueuePosition", "Record", "Rejected", "Revision", "RevisionsBefore", "State", "Step", "SwapResult", "Swapped",
-    "Txn", "Uncertain", "Versioned", "VersionedValue", "Watch", "Written", "__version__", "errors", "when",
+    "AsyncMirror", "AsyncObserver", "AsyncWatch", "AuditRecord", "Condition", "Connection", "Consistency", "Counter",
+    "DanubeRaftError", "Election", "Event", "Fatal", "Key", "Keys", "Leadership", "LeadershipHandle", "Lease",
+    "LeaseInfo", "Listing", "Lock", "LockInfo", "MetaOptions", "MetadataStore", "Mirror", "Node", "Observer", "Outcome",
+    "Place", "Prefix", "PutResult", "QueuePosition", "Record", "Rejected", "Revision", "RevisionsBefore", "State",
+    "Step", "SwapResult", "Swapped", "Txn", "Uncertain", "Versioned", "VersionedValue", "Watch", "Written",
+    "__version__", "errors", "when",
 ]  # fmt: skip
 
 _MODULES = (
@@ -69,7 +70,13 @@ _MODULES = (
 )  # fmt: skip
 """The modules to search for a public name, cheapest import first. The tables below list the exceptions."""
 _ASYNC_MODULES = ("client.aio.watch", "client.aio.store")
-_MODULES_BY_NAME = {"Consistency": ("wire.client",), "Node": ("launch.embed.node",), "__version__": ("version",)}
+_MODULES_BY_NAME = {
+    "AsyncObserver": ("client.aio.election",),
+    "Consistency": ("wire.client",),
+    "Node": ("launch.embed.node",),
+    "Observer": ("client.sync.election",),
+    "__version__": ("version",),
+}
 
 
 def __getattr__(name: str) -> Any:

@@ -34,8 +34,9 @@ RULES = (
     (r"\bcreate_lock\b", "Lock"),
     (r"\bAsync(?=[A-Z])", ""),
     (r"\bclient\.aio\b", "client.sync"),
-    (r"\ba(?=close\b|closing\b)", ""),
-    (r"\b__a(?=enter__|exit__)", "__"),
+    (r"\bStopAsyncIteration\b", "StopIteration"),
+    (r"\ba(?=close\b|closing\b|next\b)", ""),
+    (r"\b__a(?=enter__|exit__|iter__|next__)", "__"),
 )
 
 

@@ -8,6 +8,7 @@ of a delete event. `raw` distinguishes a stored null from a missing value.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from operator import attrgetter, index
@@ -282,10 +283,9 @@ class _WaiterCodec:
         return self.codec.encode(value)
 
     def decode(self, data: bytes) -> Any:
-        try:
+        # A custom codec may reject foreign bytes with any error, such as KeyError or EOFError.
+        with suppress(Exception):
             return self.codec.decode(data)
-        except (InvalidArgument, ValueError):
-            pass
         try:
             return data.decode() or None
         except UnicodeDecodeError:
@@ -294,6 +294,11 @@ class _WaiterCodec:
 
 def _decodes_json(codec: Codec) -> bool:
     return type(codec) is JsonCodec or (type(codec) is _WaiterCodec and _decodes_json(codec.codec))
+
+
+def decode_lock_value(codec: Codec, data: bytes) -> Any:
+    """Decode the value of a lock's key as its readers do."""
+    return _WaiterCodec(codec).decode(data)
 
 
 def with_waiter_codec(record: Record) -> Record:

@@ -43,7 +43,7 @@ SECTIONS = {
     ),
     "Transactions": ("when", "Txn", "Key", "Keys", "Prefix", "Counter", "Condition", "Step", "Outcome", "RangeResult"),
     "Watches and mirrors": ("Watch", "Mirror", "Connection", "State"),
-    "Leases, locks and elections": ("Lease", "Lock", "Election", "LeadershipHandle", "Leadership"),
+    "Leases, locks and elections": ("Lease", "Lock", "Election", "Observer", "LeadershipHandle", "Leadership"),
     "Status reports": (
         "NodeStatus", "MemberStatus", "MemberChangeProgress", "MemberChangeRecord", "NodeDiagnostics", "NodeUsage",
         "QuotaStatus", "PrefixSize",

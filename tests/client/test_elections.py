@@ -1,11 +1,16 @@
 """Followers observe an election, and the leader publishes values."""
 
+import asyncio
+import pickle
 import threading
 from contextlib import aclosing, closing, suppress
+from dataclasses import dataclass
 
 import pytest
+from pydantic import TypeAdapter
 
 from danube_raft import AsyncMetadataStore, MetadataStore, Watch, errors
+from danube_raft.client.sync.wakeup import Wakeup
 from tests.support.nodes.real_node import until
 
 
@@ -71,13 +76,13 @@ def test_observer_pauses_between_failing_watches_until_its_client_is_closed(danu
         assert len(steps) < 4, "the observer does not pause"
         raise errors.Overloaded
 
-    def pause(_duration_ms):
+    def pause(_wakeup, _duration_ms):
         steps.append("pause")
         if len(steps) == 4:
             store.close()
 
     monkeypatch.setattr(Watch, "changes", fail)
-    monkeypatch.setattr("danube_raft.client.sync.election.sleep_ms", pause)
+    monkeypatch.setattr(Wakeup, "wait", pause)
     with MetadataStore(danube_node.endpoint) as store:
         assert list(store.election("/leader").observe()) == [None]
     assert steps == ["watch", "pause"] * 2
@@ -133,3 +138,110 @@ def test_callback_can_proclaim(danube_store):
     with election.campaign(0) as leader, danube_store.mirror("/in/", on_change=lambda e: leader.proclaim(len(e))):
         danube_store.put("/in/a", 1)
         until(lambda: election.leader().value == 1, "the proclamation")
+
+
+# ---------------------------------------------------------------- closing an observer
+
+
+def test_another_thread_ends_a_waiting_observer(danube_store, threads, monkeypatch):
+    changes = Watch.changes
+    watches = []
+    monkeypatch.setattr(Watch, "changes", lambda watch: watches.append(watch) or changes(watch))
+    with danube_store.election("/leader").observe() as leaders:
+        seen = threads.submit(list, leaders)
+        until(lambda: watches and watches[0].connected, "the wait")
+    assert seen.result(20) == [None]
+    assert watches[0].closed
+
+
+def test_another_thread_ends_an_observer_in_its_pause(danube_store, threads, monkeypatch):
+    def fail(_watch):
+        raise errors.Overloaded
+
+    monkeypatch.setattr(Watch, "changes", fail)
+    monkeypatch.setattr("danube_raft.client.sync.election.RETRY_BACKOFF_MIN_MS", 600_000)
+    with danube_store.election("/leader").observe() as leaders:
+        seen = threads.submit(list, leaders)
+        until(lambda: leaders._follower._wakeup, "the pause")
+    assert seen.result(20) == [None]
+
+
+@pytest.mark.parametrize("has_result", [False, True])
+async def test_another_task_ends_an_observer_that_lists_or_waits(danube_node, has_result):
+    async with AsyncMetadataStore(danube_node.endpoint) as store:
+        async with store.election("/leader").observe() as leaders:
+            if has_result:
+                assert await anext(leaders) is None
+            reader = asyncio.create_task(anext(leaders, "ended"))
+            await asyncio.wait([reader], timeout=0)
+        assert await asyncio.wait_for(reader, 20) == "ended"
+        assert [leader async for leader in leaders] == []
+
+
+def test_observer_that_is_closed_first_yields_nothing(danube_store):
+    leaders = danube_store.election("/leader").observe()
+    leaders.close()
+    assert list(leaders) == []
+
+
+def test_dropped_observer_closes_its_watch(danube_store):
+    leaders = danube_store.election("/leader").observe()
+    next(leaders)
+    watch = leaders._follower._watch
+    del leaders
+    assert watch.closed
+
+
+# ---------------------------------------------------------------- custom codecs
+
+
+@dataclass(frozen=True)
+class Job:
+    name: str
+
+
+class JobCodec:
+    adapter = TypeAdapter(Job)
+
+    def encode(self, value):
+        return self.adapter.dump_json(value, warnings=False)
+
+    def decode(self, data):
+        return self.adapter.validate_json(data)
+
+
+class PickleCodec:
+    encode = staticmethod(pickle.dumps)
+    decode = staticmethod(pickle.loads)
+
+
+@pytest.mark.parametrize("codec", [JobCodec(), PickleCodec()], ids=["pydantic", "pickle"])
+@pytest.mark.parametrize("value", ["b1", Job("b1"), None])
+def test_leader_has_the_value_that_was_passed(danube_store, codec, value):
+    store = danube_store.with_options(codec=codec)
+    election = store.election("/leader")
+    with election.campaign(value) as leader, election.observe() as leaders:
+        assert election.leader().value == next(leaders).value == value
+        leader.proclaim("ready")
+        assert next(leaders).value == "ready"
+
+    store.try_lock("/lock", store.lease_grant(60_000), value=value)
+    assert store.election("/lock").leader().value == value
+
+
+@pytest.mark.parametrize("value", [7, {"name": "b1"}, '{"name": "b1"}'])
+def test_value_that_the_codec_would_change_is_rejected(danube_store, value):
+    store = danube_store.with_options(codec=JobCodec())
+    election = store.election("/leader")
+    with store.lease() as lease, election.campaign("b1") as leader:
+        revision = store.revision()
+        for use in (
+            election.campaign,
+            leader.proclaim,
+            lambda value: store.lock("/lock", value=value),
+            lambda value: store.lock("/lock", value=value, lease=lease),
+            lambda value: store.try_lock("/lock", lease, value=value),
+        ):
+            with pytest.raises(errors.InvalidArgument, match="which is not equal"):
+                use(value)
+        assert store.revision() == revision

@@ -9,12 +9,12 @@ from tests.support.nodes.real_node import run_command
 
 PUBLIC_NAMES = [
     "AsyncConnection", "AsyncElection", "AsyncLeadershipHandle", "AsyncLease", "AsyncLock", "AsyncMetadataStore",
-    "AsyncMirror", "AsyncWatch", "AuditRecord", "Condition", "Connection", "Consistency", "Counter", "DanubeRaftError",
-    "Election",
-    "Event", "Fatal", "Key", "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing", "Lock",
-    "LockInfo", "MetaOptions", "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "PutResult",
-    "QueuePosition", "Record", "Rejected", "Revision", "RevisionsBefore", "State", "Step", "SwapResult", "Swapped",
-    "Txn", "Uncertain", "Versioned", "VersionedValue", "Watch", "Written", "__version__", "errors", "when",
+    "AsyncMirror", "AsyncObserver", "AsyncWatch", "AuditRecord", "Condition", "Connection", "Consistency", "Counter",
+    "DanubeRaftError", "Election", "Event", "Fatal", "Key", "Keys", "Leadership", "LeadershipHandle", "Lease",
+    "LeaseInfo", "Listing", "Lock", "LockInfo", "MetaOptions", "MetadataStore", "Mirror", "Node", "Observer", "Outcome",
+    "Place", "Prefix", "PutResult", "QueuePosition", "Record", "Rejected", "Revision", "RevisionsBefore", "State",
+    "Step", "SwapResult", "Swapped", "Txn", "Uncertain", "Versioned", "VersionedValue", "Watch", "Written",
+    "__version__", "errors", "when",
 ]  # fmt: skip
 
 STORE_METHODS = [

@@ -14,6 +14,7 @@ from danube_raft import (
     AsyncLock,
     AsyncMetadataStore,
     AsyncMirror,
+    AsyncObserver,
     AsyncWatch,
     Connection,
     Election,
@@ -22,17 +23,18 @@ from danube_raft import (
     Lock,
     MetadataStore,
     Mirror,
+    Observer,
     Watch,
 )
 
 SYNC_ASYNC_PAIRS = [
     (MetadataStore, AsyncMetadataStore), (Watch, AsyncWatch), (LeadershipHandle, AsyncLeadershipHandle),
     (Connection, AsyncConnection), (Mirror, AsyncMirror), (Lease, AsyncLease), (Lock, AsyncLock),
-    (Election, AsyncElection),
+    (Election, AsyncElection), (Observer, AsyncObserver),
 ]  # fmt: skip
 NON_BLOCKING_METHODS = {
     MetadataStore: {"watch", "leadership", "connection", "mirror", "lease", "lock", "election", "with_options"},
-    Election: {"campaign"},
+    Election: {"campaign", "observe"},
     Connection: {"add_listener"},
     Mirror: {"add_listener", "get", "keys", "items", "values", "copy", "children"},
     Lease: {"add_listener", "check"},
@@ -63,7 +65,7 @@ def parameters(member):
 def test_sync_and_async_classes_have_same_members(sync_class, async_class):
     sync_members, async_members = public_members(sync_class), public_members(async_class)
     assert sorted(sync_members) == sorted(async_members)
-    assert len(sync_members) >= 2
+    assert len(sync_members) >= (1 if sync_class is Observer else 2)
     for name, member in sync_members.items():
         async_member = async_members[name]
         assert isinstance(async_member, property) == isinstance(member, property), name

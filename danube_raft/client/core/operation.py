@@ -21,6 +21,7 @@ from danube_raft.client.record import (
     Revision,
     SwapResult,
     VersionedValue,
+    decode_lock_value,
     decode_record,
     lease_id,
     with_waiter_codec,
@@ -289,9 +290,24 @@ def next_lease_page_first_id(first_id: int, page: list[LeaseInfo]) -> int | None
 
 
 def encode_lock_value(codec: Codec, value: Any) -> bytes:
-    """Encode the value of a lock's key."""
-    # With JSON, None is stored as null, because an empty value could not be decoded. Other codecs may not encode None.
-    return b"" if value is None and codec is not JSON else codec.encode(value)
+    """Encode the value of a lock's key. Raises InvalidArgument if a custom codec would report another value."""
+    if codec is JSON:
+        return codec.encode(value)
+    if value is None:
+        # Other codecs may not encode None.
+        return b""
+
+    # A candidate finds out whether it leads by comparing the leader's value with its own.
+    data = codec.encode(value)
+    reported_value = decode_lock_value(codec, data)
+    if reported_value == value:
+        return data
+    if isinstance(value, str) and decode_lock_value(codec, value.encode()) == value:
+        return value.encode()
+    raise InvalidArgument(
+        f"cannot use {value!r:.100} as the value of a lock or campaign: the codec reads it back as "
+        f"{reported_value!r:.100}, which is not equal. Pass another value, or use with_options(codec=…)"
+    )
 
 
 def lock(name: str, lease: int, wait_ms: int, encoded_value: bytes) -> Request[LockResult]:
