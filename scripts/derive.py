@@ -1,4 +1,4 @@
-"""Generate the synchronous client and its base class from the asyncio sources. With `--check`, fail if stale.
+"""Generate the synchronous client and recipes from the asyncio sources. With `--check`, fail if stale.
 
 The rules only strip the asynchronous syntax and rename, in code and docstrings alike. Write the asyncio sources so that
 the result is idiomatic synchronous code: no comprehension that would only copy, and no `(await …)` inside an
@@ -12,16 +12,27 @@ import subprocess
 import sys
 from pathlib import Path
 
-CLIENT = Path(__file__).parent.parent / "danube_raft" / "client"
+PACKAGE = Path(__file__).parent.parent / "danube_raft"
 GENERATED_MODULES = {
-    "requests": "Request dispatch for the synchronous client: discovery, pagination, and opening watches.",
-    "admin": "The synchronous client's methods for operators: nodes, snapshots, members, users and the quota.",
-    "store": "The synchronous client, `MetadataStore`.",
-    "election": "Leader elections for the synchronous client. An election is a lock whose value identifies the leader.",
+    "client/sync/requests.py": (
+        "Request dispatch for the synchronous client: discovery, pagination, and opening watches."
+    ),
+    "client/sync/admin.py": (
+        "The synchronous client's methods for operators: nodes, snapshots, members, users and the quota."
+    ),
+    "client/sync/store.py": "The synchronous client, `MetadataStore`.",
+    "client/sync/election.py": (
+        "Leader elections for the synchronous client. An election is a lock whose value identifies the leader."
+    ),
+    "recipes/sync/roster.py": "The clients that hold or wait for a semaphore, a read-write lock or a barrier.",
+    "recipes/sync/locks.py": "The semaphore and the read-write lock.",
+    "recipes/sync/barrier.py": "The barrier.",
+    "recipes/sync/task_queue.py": "The task queue.",
+    "recipes/sync/worker.py": "A worker of a task queue.",
 }
-"""The description of each generated module, by name. Its source is `aio/NAME.py`."""
+"""The description of each generated module, by path. Its source has the same name in `aio/`."""
 DOCSTRING = '''\
-"""Generated from `aio/{name}.py` by `scripts/derive.py`. Do not edit: change the source and run `scripts/fix`.
+"""Generated from `aio/{name}` by `scripts/derive.py`. Do not edit: change the source and run `scripts/fix`.
 
 {what}
 """
@@ -33,21 +44,22 @@ RULES = (
     (r".* import create_lock\n", ""),
     (r"\bcreate_lock\b", "Lock"),
     (r"\bAsync(?=[A-Z])", ""),
-    (r"\bclient\.aio\b", "client.sync"),
+    (r"\b(client|recipes)\.aio\b", r"\1.sync"),
+    (r"\basync(?=contextmanager\b)", ""),
+    (r"\bAwaitable\[(\w+)\]", r"\1"),
     (r"\bStopAsyncIteration\b", "StopIteration"),
     (r"\ba(?=close\b|closing\b|next\b)", ""),
     (r"\b__a(?=enter__|exit__|iter__|next__)", "__"),
 )
 
 
-def derive(name: str) -> str:
+def derive(target: Path, description: str) -> str:
     """Return the formatted source of one synchronous module."""
-    text = (CLIENT / "aio" / f"{name}.py").read_text()
+    text = (target.parent.with_name("aio") / target.name).read_text()
     for pattern, replacement in RULES:
         text = re.sub(pattern, replacement, text)
-    text = re.sub(
-        r'\A""".*?"""\n', DOCSTRING.format(what=GENERATED_MODULES[name], name=name), text, count=1, flags=re.DOTALL
-    )
+    docstring = DOCSTRING.format(what=description, name=target.name)
+    text = re.sub(r'\A""".*?"""\n', docstring, text, count=1, flags=re.DOTALL)
     for command in (("check", "--fix", "--exit-zero", "--quiet"), ("format",)):
         ruff = (
             sys.executable,
@@ -55,16 +67,17 @@ def derive(name: str) -> str:
             "ruff",
             *command,
             "--stdin-filename",
-            str(CLIENT / "sync" / f"{name}.py"),
+            str(target),
             "-",
         )
         text = subprocess.run(ruff, input=text, capture_output=True, text=True, check=True).stdout  # noqa: S603 -- the project's own formatter
     return text
 
 
-for name in GENERATED_MODULES:
-    target, derived = CLIENT / "sync" / f"{name}.py", derive(name)
+for path, description in GENERATED_MODULES.items():
+    target = PACKAGE / path
+    derived = derive(target, description)
     if not target.exists() or derived != target.read_text():
         if "--check" in sys.argv:
-            sys.exit(f"error: sync/{name}.py is out of date with aio/{name}.py; run scripts/fix")
+            sys.exit(f"error: {path} is out of date with aio/{target.name}; run scripts/fix")
         target.write_text(derived)

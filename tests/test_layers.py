@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from scripts.reference.python_api import INTERNAL_MEMBERS
+
 ROOT = Path(__file__).parent.parent
 SOURCES = sorted([*ROOT.glob("danube_raft/**/*.py"), *ROOT.glob("cli/**/*.py")])
 
@@ -31,6 +33,7 @@ MAY_IMPORT = {
     "storage": BASE_PACKAGES | {"process_stat", "storage"},
     "backup": BASE_PACKAGES | {"storage", "backup"},
     "client": {"wire", "net", "eintr", "greenlets", "errors", "client", "__init__"},
+    "recipes": {"__init__", "errors", "recipes"},
     "node": BASE_PACKAGES | NODE_PACKAGES,
     "etcd/grpc": {"etcd/grpc", "flow", "log_rate_limiter"},
     "etcd/files": BASE_PACKAGES | {"kv", "etcd/files"},
@@ -208,6 +211,19 @@ def test_client_packages_import_only_lower_layers(package, forbidden):
     paths = sorted(ROOT.glob(f"danube_raft/client/{package}/*.py"))
     assert paths
     assert [(path.name, name) for path in paths for name in _imported_modules(path) if name.startswith(prefixes)] == []
+
+
+def test_recipes_use_only_public_members():
+    """`MAY_IMPORT` limits their imports to the public names."""
+    paths = sorted(ROOT.glob("danube_raft/recipes/**/*.py"))
+    assert paths
+    assert [
+        f"{path.relative_to(ROOT)}:{node.lineno} uses {node.attr}"
+        for path in paths
+        for node in _find_nodes(path)
+        if isinstance(node, ast.Attribute) and ast.unparse(node.value) != "self"
+        if re.fullmatch(r"_[a-z]\w*", node.attr) or node.attr in INTERNAL_MEMBERS
+    ] == []
 
 
 def test_pings_do_not_import_the_choice_of_the_leader():

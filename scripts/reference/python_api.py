@@ -17,7 +17,7 @@ from functools import cache
 from typing import Any, NamedTuple, is_typeddict
 
 import danube_raft
-from danube_raft import errors, pytest_plugin
+from danube_raft import errors, pytest_plugin, recipes
 from danube_raft.client.core import operation
 from danube_raft.client.core.operation import NodeDigest, SnapshotInfo
 from danube_raft.client.transaction import RangeResult
@@ -35,6 +35,7 @@ from danube_raft.wire.status import (
 )
 from scripts.reference.markdown import escape, render_code, render_table
 
+PUBLIC_OBJECTS = {name: getattr(package, name) for package in (danube_raft, recipes) for name in package.__all__}
 SECTIONS = {
     "Client": ("MetadataStore", "Codec"),
     "Results": (
@@ -44,11 +45,12 @@ SECTIONS = {
     "Transactions": ("when", "Txn", "Key", "Keys", "Prefix", "Counter", "Condition", "Step", "Outcome", "RangeResult"),
     "Watches and mirrors": ("Watch", "Mirror", "Connection", "State"),
     "Leases, locks and elections": ("Lease", "Lock", "Election", "Observer", "LeadershipHandle", "Leadership"),
+    "Recipes": ("Semaphore", "ReadWriteLock", "Barrier", "TaskQueue", "Task", "DeadLetter"),
     "Status reports": (
         "NodeStatus", "MemberStatus", "MemberChangeProgress", "MemberChangeRecord", "NodeDiagnostics", "NodeUsage",
         "QuotaStatus", "PrefixSize",
     ),
-    "asyncio": tuple(name for name in danube_raft.__all__ if name.startswith("Async")),
+    "asyncio": tuple(name for name in PUBLIC_OBJECTS if name.startswith("Async")),
     "Embedded node": ("Node",),
 }  # fmt: skip
 UNEXPORTED_TYPES = (
@@ -75,6 +77,10 @@ CONSTRUCTIBLE_CLASSES = {
     "Keys",
     "Prefix",
     "Counter",
+    "Semaphore",
+    "ReadWriteLock",
+    "Barrier",
+    "TaskQueue",
 }
 """Classes that applications instantiate. A store creates the others."""
 OPAQUE_CLASSES = {"Condition", "Step"}
@@ -82,7 +88,8 @@ OPAQUE_CLASSES = {"Condition", "Step"}
 INTERNAL_MEMBERS = {"of", "to_wire", "outcome", "conditions", "steps", "else_steps", "contents"}
 """Members without a leading underscore that only the client itself uses."""
 INTRODUCTION = """\
-Import these names from `danube_raft`, and the exceptions from `danube_raft.errors`. `danube_raft.__version__` is
+Import these names from `danube_raft`, the [recipes](#recipes) of both clients from `danube_raft.recipes`, and
+the exceptions from `danube_raft.errors`. `danube_raft.__version__` is
 the installed version, and `Consistency` is `Literal["linearizable", "session", "stale"]`.
 Other modules are internal. Some types on this page, such as `Codec` and `NodeStatus`, are not
 exported and only describe arguments or results. The [Python guide](../build/python.md) has examples."""
@@ -101,9 +108,8 @@ class Member(NamedTuple):
 
 def render_blocks() -> Iterator[str]:
     """The blocks of the page."""
-    public_objects = {name: getattr(danube_raft, name) for name in danube_raft.__all__}
-    aliases = _find_aliases(public_objects | vars(errors) | vars(operation) | vars(entry) | vars(status))
-    public_objects |= {cls.__name__: cls for cls in UNEXPORTED_TYPES}
+    aliases = _find_aliases(PUBLIC_OBJECTS | vars(errors) | vars(operation) | vars(entry) | vars(status))
+    public_objects = PUBLIC_OBJECTS | {cls.__name__: cls for cls in UNEXPORTED_TYPES}
     listed_names = {
         "errors",
         "__version__",
@@ -153,14 +159,14 @@ def _render_item(name: str, value: Any, class_by_method: dict[Member, str]) -> I
     summary, *details = _render_docstring(_require_docstring(value))
     sync_name = name.removeprefix("Async")
     if name != sync_name:
-        shared_blocks = set(_render_docstring(_require_docstring(getattr(danube_raft, sync_name))))
+        shared_blocks = set(_render_docstring(_require_docstring(PUBLIC_OBJECTS[sync_name])))
         details = [block for block in details if block not in shared_blocks]
     yield from (summary, *details)
     if not inspect.isclass(value) or name in OPAQUE_CLASSES:
         return
     members = list(_public_members(value))
     if name != sync_name:
-        documented = {member.name for member in _public_members(getattr(danube_raft, sync_name))}
+        documented = {member.name for member in _public_members(PUBLIC_OBJECTS[sync_name])}
         yield f"See [{sync_name}](#{sync_name.lower()}) for details, and for these members:"
         yield render_code("\n".join(member.signature or member.name for member in members if member.name in documented))
         members = [member for member in members if member.name not in documented]

@@ -43,6 +43,8 @@ PROBE_VALUE = "tried-value"
 
 USER_CONSTRUCTED = {
     "MetadataStore", "AsyncMetadataStore", "LeadershipHandle", "Node", "Key", "Prefix", "Counter",
+    "Semaphore", "ReadWriteLock", "Barrier", "TaskQueue",
+    "AsyncSemaphore", "AsyncReadWriteLock", "AsyncBarrier", "AsyncTaskQueue",
 }  # fmt: skip
 """Only a store constructs the other classes, so their arguments are private. Users may construct plain data and errors.
 """
@@ -62,8 +64,11 @@ INTERNAL = {"of", "arguments", "outcome", "conditions", "steps", "others", "to_w
 
 def _python():
     items = {}
-    for name in danube_raft.__all__:
-        value = getattr(danube_raft, name)
+    packages = [danube_raft]
+    with suppress(ModuleNotFoundError):  # before 0.13.0
+        packages.append(importlib.import_module("danube_raft.recipes"))
+    public_objects = {name: getattr(package, name) for package in packages for name in package.__all__}
+    for name, value in public_objects.items():
         if inspect.isclass(value):
             items.update(_class(name, value, name in USER_CONSTRUCTED))
         elif callable(value):
