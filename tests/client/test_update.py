@@ -287,6 +287,15 @@ def test_turn_that_an_interrupt_has_left_behind_delays_only_one_call(danube_node
         assert not store._update_queues
 
 
+async def test_outage_does_not_cost_a_timeout_for_each_waiting_call(danube_node, threads):
+    async with AsyncMetadataStore(danube_node.endpoint, timeout_ms=500) as store:
+        await asyncio.wrap_future(threads.submit(danube_node.stop))
+        calls = [store.update("/count", increment, default=0) for _ in range(100)]
+        results = await asyncio.wait_for(asyncio.gather(*calls, return_exceptions=True), 20)
+        assert {type(result) for result in results} == {errors.NoConnection}
+        assert not store._update_queues
+
+
 GREENLET_SCRIPT = """
 from gevent import monkey; monkey.patch_all()
 import sys, gevent

@@ -10,6 +10,7 @@ import threading
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -119,6 +120,15 @@ def test_interrupted_txn_is_applied_at_most_once(real_client, twice, is_bulk):
         interrupt.run(*((real_client.txn_many, [txn]) if is_bulk else (real_client.txn, txn)))
         check_usable(real_client, interrupt)
     assert {record.version for record in real_client.get_prefix("/t/")} == {1}
+
+
+def test_interrupted_update_is_applied_at_most_once_and_blocks_no_later_one(real_client, sampled_interrupts):
+    for interrupt in sampled_interrupts:
+        key = f"/u/{interrupt.number}"
+        interrupt.run(partial(real_client.update, default=0), key, lambda count: count + 1)
+        assert real_client.update(key, lambda count: count + 1, default=0) in (1, 2), interrupt
+        assert not real_client._update_queues, interrupt
+        check_usable(real_client, interrupt)
 
 
 @pytest.mark.slow
