@@ -31,8 +31,10 @@ PYTHON_TESTS = (
 )
 TEST_REWRITES = {
     r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n",
+    r'"lock", "election"}': '"lock", "election", "with_options"}',
+    r'Election: {"campaign"}': 'Election: {"campaign", "observe"}',
 }
-"""Patterns and replacements for the release's tests, which forbid new public names."""
+"""Patterns and replacements for the release's tests, which forbid new public names and non-blocking methods."""
 EXCEPTIONS = {
     ("0.12.0", "python"): {
         f"tests/client/test_two_clusters.py::{name}": "its fake recovery replaces no cluster, so following is unsafe"
@@ -43,6 +45,10 @@ EXCEPTIONS = {
             "test_mirror_switches_from_leaderless_cluster_to_cluster_with_leader",
             "test_client_does_not_return_to_replaced_cluster",
         )
+    }
+    | {
+        "tests/client/test_update.py::test_update_matches_model": "it recreates a leased key, which has a step",
+        "tests/client/test_error_tree.py::test_docstring_tree": "it forbids a second base class of Timeout",
     }
 }
 """By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,
