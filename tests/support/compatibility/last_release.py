@@ -37,14 +37,23 @@ TEST_REWRITES = {
 """Patterns and replacements for the release's tests, which forbid new public names and non-blocking methods."""
 EXCEPTIONS = {
     ("0.12.0", "python"): {
-        f"tests/client/test_two_clusters.py::{name}": "its fake recovery replaces no cluster, so following is unsafe"
-        for name in (
-            "test_client_switches_to_other_cluster_when_current_one_has_no_leader",
-            "test_write_in_flight_is_uncertain_after_cluster_switch",
-            "test_listing_never_mixes_pages_of_two_clusters",
-            "test_mirror_switches_from_leaderless_cluster_to_cluster_with_leader",
-            "test_client_does_not_return_to_replaced_cluster",
-        )
+        **{
+            f"tests/client/test_two_clusters.py::{name}": "its fake recovery replaces no cluster, so a switch is unsafe"
+            for name in (
+                "test_client_switches_to_other_cluster_when_current_one_has_no_leader",
+                "test_listing_never_mixes_pages_of_two_clusters",
+                "test_mirror_switches_from_leaderless_cluster_to_cluster_with_leader",
+                "test_client_does_not_return_to_replaced_cluster",
+            )
+        },
+        "tests/client/test_value_edits.py": "it edits values, which are read-only",
+        "tests/client/test_condition_truth.py::test_discarded_branch_raises": "the run raises instead of the call",
+        "tests/client/test_mutable_arguments.py::test_reused_transaction_encodes": "a step copies its value",
+        "tests/client/test_sync_async_parity.py::test_sync_and_async_classes_have_same_members": (
+            "it forbids new methods that do not block"
+        ),
+        "tests/client/test_error_tree.py": "it forbids a second base class of an error",
+        "tests/client/test_update.py::test_update_matches_model": "it recreates an expired key as a permanent key",
     }
     | {
         "tests/client/test_update.py::test_update_matches_model": "it recreates a leased key, which has a step",

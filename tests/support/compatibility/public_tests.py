@@ -18,10 +18,10 @@ CONSTANT_PATCH = re.compile(r"monkeypatch\.setattr\((?:(\w+), \"|\"danube_raft\.
 APPLIES_TO_ALL_TESTS = re.compile(r"autouse=True|^pytestmark\b")
 
 
-def patch_constant(monkeypatch, module, name, value):
+def patch_constant(monkeypatch, module, name, value, raising=True):
     """Change a constant of a module below `danube_raft.client`, or stop the test. CI would reject a skip."""
     try:
-        monkeypatch.setattr(pkgutil.resolve_name(CLIENT_PACKAGE + module), name, value)
+        monkeypatch.setattr(pkgutil.resolve_name(CLIENT_PACKAGE + module), name, value, raising)
     except (ImportError, AttributeError):
         pytest.xfail(f"{module}.{name} no longer exists")
 
