@@ -106,6 +106,15 @@ def unpack_stream(data: bytes) -> Iterator[Any]:
         yield value
 
 
+def measure_stream(data: bytes) -> Iterator[int]:
+    """Yield the size in bytes of each concatenated object, once `unpack_stream` has accepted that object."""
+    unpacker = msgpack.Unpacker(max_buffer_size=max(len(data), 1))
+    unpacker.feed(data)
+    while (offset := unpacker.tell()) < len(data):
+        unpacker.skip()
+        yield unpacker.tell() - offset
+
+
 def packer() -> Callable[[object], bytes]:
     """Return a faster `pack` for many values in a row."""
     pack_value: Callable[[object], bytes] = msgpack.Packer().pack

@@ -5,7 +5,8 @@ import functools
 import pytest
 
 from danube_raft import MetadataStore
-from danube_raft.client.core import call, endpoints, hedging, watch_connection, watch_group
+from danube_raft.client.aio import watch_check, watch_stream
+from danube_raft.client.core import call, endpoints, hedging
 from tests.support.client.blocking_store import BlockingStore, LoopThread
 from tests.support.client.fake_node import FakeNode
 
@@ -20,7 +21,7 @@ def short_attempt_timeout(monkeypatch):
 def disabled_hedging(monkeypatch):
     """Send no hedges or watch checks, for a test that scripts or counts the requests of several fake nodes."""
     monkeypatch.setattr(hedging, "MAX_BUDGET", 0)
-    monkeypatch.setattr(watch_group, "CHECK_INTERVAL_MS", 600_000)
+    monkeypatch.setattr(watch_check, "CHECK_INTERVAL_MS", 600_000)
 
 
 @pytest.fixture
@@ -30,7 +31,7 @@ def long_attempt_timeout(short_attempt_timeout, disabled_hedging, monkeypatch):
     A test can then count requests, script them by position, hold a response, or expect a particular node to be used.
     """
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 60_000)
-    for module in (endpoints, watch_connection):
+    for module in (endpoints, watch_stream):
         monkeypatch.setattr(module, "CONNECT_TIMEOUT_MS", 60_000)
 
 

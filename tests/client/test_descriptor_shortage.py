@@ -1,6 +1,5 @@
 """Watches and mirrors that cannot open a connection back off, report it, and recover."""
 
-import errno
 import os
 import subprocess
 import sys
@@ -11,7 +10,7 @@ import pytest
 from danube_raft import MetadataStore, State, errors
 from danube_raft.client.aio import mirror as async_mirror
 from danube_raft.client.core import link
-from tests.support.nodes.real_node import until
+from tests.support.nodes.real_node import run_command, until
 
 
 class Shortage:
@@ -76,21 +75,10 @@ def test_reconnecting_watch_waits_for_descriptors(node, store, shortage, caplog)
     assert len(list_warnings(caplog)) == 1
 
 
-def test_watch_works_without_descriptors_for_its_pipe(danube_store, monkeypatch):
-    def fail():
-        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-
-    with danube_store.watch("/a") as watch, monkeypatch.context() as patch:
-        patch.setattr(os, "pipe", fail)
-        assert watch.changes(10) == []
-        danube_store.put("/a", 1)
-        assert next(watch).value == 1
-
-
 def test_mirror_without_a_watch_is_suspended_and_reloads_with_pauses(danube_node, shortage, monkeypatch):
     monkeypatch.setattr(async_mirror, "FAILOVER_GRACE_MS", 200)
-    with MetadataStore(danube_node.endpoint) as store, store.mirror("/other") as other:
-        other.wait(store.put("/other", 1).revision)
+    with MetadataStore(danube_node.endpoint) as store, store.lease():
+        store.put("/other", 1)
         shortage.is_active = True
         states = []
         with store.mirror("/a") as mirror:
@@ -99,10 +87,20 @@ def test_mirror_without_a_watch_is_suspended_and_reloads_with_pauses(danube_node
             until(lambda: states, "a call of the listener")
             mirror.wait(store.put("/a", 1).revision)
             assert mirror["/a"].value == 1
-            assert (mirror.state, other.state) == (State.SUSPENDED, State.CONNECTED)
+            assert mirror.state is State.SUSPENDED
 
             shortage.is_active = False
             until(lambda: states == [State.SUSPENDED, State.CONNECTED], "the recovery")
+
+
+def test_further_watches_mirrors_and_locks_need_no_descriptors(danube_store, shortage):
+    with danube_store.mirror("/other") as other:
+        other.wait(danube_store.put("/elsewhere", 1).revision)
+        shortage.is_active = True
+        with danube_store.mirror("/a") as mirror, danube_store.watch("/a") as watch, danube_store.lock("/l"):
+            mirror.wait(danube_store.put("/a", 1).revision)
+            assert mirror["/a"].value == next(watch).value == 1
+    assert shortage.attempt_times == []
 
 
 def test_lock_without_a_watch_notices_the_deletion_of_its_key(danube_node, shortage):
@@ -126,12 +124,13 @@ messages = []
 logging.getLogger("danube_raft.client").addFilter(messages.append)
 resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
 with MetadataStore({danube_node.endpoint!r}) as store:
+    store.lease().open()
     watch = store.watch("/a", from_revision=store.put("/a", 1).revision)
     files = []
     with contextlib.suppress(OSError):
         while True:
             files.append(os.dup(0))
-    for _ in range({free_count} + 2):
+    for _ in range({free_count}):
         os.close(files.pop())
     while not messages:
         with contextlib.suppress(errors.Overloaded):
@@ -141,6 +140,28 @@ with MetadataStore({danube_node.endpoint!r}) as store:
     assert next(watch).value == 1
 """
     subprocess.run([sys.executable, "-c", program], stdin=subprocess.DEVNULL, timeout=60, check=True)
+
+
+def test_first_watch_raises_until_its_thread_has_enough_descriptors(danube_node):
+    """libzmq would abort the process."""
+    program = f"""
+import contextlib, os, resource
+from danube_raft import MetadataStore, errors
+resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
+with MetadataStore({danube_node.endpoint!r}) as store:
+    watch = store.watch("/a", from_revision=store.put("/a", 1).revision)
+    files = []
+    with contextlib.suppress(OSError):
+        while True:
+            files.append(os.dup(0))
+    while files:
+        try:
+            print(next(watch).value)
+            break
+        except errors.Overloaded:
+            os.close(files.pop())
+"""
+    assert run_command(sys.executable, "-c", program).stdout == "1\n"
 
 
 def test_check_for_descriptors_lists_no_directory_and_leaks_nothing(monkeypatch):

@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from danube_raft import AsyncMetadataStore, MetadataStore, errors
-from danube_raft.client.core import call, endpoints, watch_connection
+from danube_raft.client.aio import watch_stream
+from danube_raft.client.core import call, endpoints
 from danube_raft.client.runtime.claim import run_claimed
 from danube_raft.wire import client as wire
 from tests.support.client.fake_node import DISCONNECT, DROP
@@ -20,7 +21,7 @@ def disabled_timeouts(monkeypatch):
     """Disable the timeouts, so that only a disconnect can cause a failover."""
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 600_000)
     monkeypatch.setattr(endpoints, "CONNECT_TIMEOUT_MS", 600_000)
-    monkeypatch.setattr(watch_connection, "CONNECT_TIMEOUT_MS", 600_000)
+    monkeypatch.setattr(watch_stream, "CONNECT_TIMEOUT_MS", 600_000)
 
 
 def put_from_tasks(endpoints, count, kill_node):

@@ -95,7 +95,7 @@ def test_inherited_objects_fail_fast_in_forked_child(danube_store):
             lambda: leadership.wait(1_000),
             lambda: next(leadership.changes()),
         ]
-        with held_by_other_thread(mirror._contents.lock), held_by_other_thread(watch._receiver._lock):
+        with held_by_other_thread(mirror._contents.lock), held_by_other_thread(watch._reader._lock):
             assert run_in_child(*steps) == ["before a fork"] * len(steps)
             states = run_in_child(
                 *[lambda resource=resource: resource.state.value for resource in (mirror, lease, lock, connection)]

@@ -8,16 +8,12 @@ import time
 
 import pytest
 
-from danube_raft import Leadership, LeadershipHandle, MetadataStore, errors
-from danube_raft.client.aio import leadership as async_leadership
-from danube_raft.client.core import leader_view
-from danube_raft.client.core.call import Call
-from danube_raft.client.core.leader_view import LONG_POLL_MS, STATE_VALIDITY_MS, LeaderView
-from danube_raft.client.core.link import ForkGuard
-from danube_raft.client.core.session import ClientSession
-from danube_raft.client.sync import leadership
+from danube_raft import AsyncMetadataStore, Leadership, LeadershipHandle, MetadataStore, errors
+from danube_raft.client.aio import leadership
+from danube_raft.client.aio.leadership import LONG_POLL_MS, STATE_VALIDITY_MS, AsyncLeadershipHandle
 from danube_raft.wire import client as wire
 from tests.support.client.fake_node import DROP, NODE_ID, FakeNode, reject_with
+from tests.support.nodes.real_node import until
 
 LIMIT_MS = 10_000
 UNKNOWN_LEADERSHIP = Leadership(False, None, None, 0)
@@ -25,25 +21,20 @@ UNKNOWN_LEADERSHIP = Leadership(False, None, None, 0)
 
 def set_poll_timing(monkeypatch, poll_ms, validity_ms):
     """Set how long a poll waits at the node, and how long its reply is valid."""
-    monkeypatch.setattr(leader_view, "LONG_POLL_MS", poll_ms)
-    for module in (leader_view, async_leadership, leadership):
-        monkeypatch.setattr(module, "STATE_VALIDITY_MS", validity_ms)
+    monkeypatch.setattr(leadership, "LONG_POLL_MS", poll_ms)
+    monkeypatch.setattr(leadership, "STATE_VALIDITY_MS", validity_ms)
 
 
-def test_cached_leader_becomes_unknown_three_seconds_after_last_poll(monkeypatch):
-    """The view expires even if the polling thread is stuck."""
+async def test_cached_leader_becomes_unknown_three_seconds_after_last_poll(node, monkeypatch):
+    """The view expires even if the event loop is blocked."""
     now = 100.0
-    monkeypatch.setattr(leader_view, "now_ms", lambda: now)
-    view = LeaderView("a:1", ForkGuard())
-    poll = Call(ClientSession(), *view._build_poll_request(), now, STATE_VALIDITY_MS, single_attempt=True)
-    assert poll.next_attempt(now) is not None
-    poll.on_sent(now)
-    poll.receive((wire.VERSION, poll._current_request_id, 0, 9, NODE_ID, 7, 4, NODE_ID, 7, "leader"), now)
-    view._apply_poll_result(poll)
-    now += STATE_VALIDITY_MS - 1
-    assert view.state == Leadership(True, NODE_ID, NODE_ID, 7)
-    now += 1
-    assert view.state == Leadership(False, None, NODE_ID, 7)
+    monkeypatch.setattr(leadership, "now_ms", lambda: now)
+    async with AsyncMetadataStore(node.endpoint) as store, store.leadership() as view:
+        await view.wait(LIMIT_MS, UNKNOWN_LEADERSHIP)
+        now += STATE_VALIDITY_MS - 1
+        assert view.state == Leadership(True, NODE_ID, NODE_ID, 1)
+        now += 1
+        assert view.state == Leadership(False, None, NODE_ID, 1)
     assert LONG_POLL_MS < STATE_VALIDITY_MS == 3_000
 
 
@@ -208,7 +199,7 @@ def test_closing_store_closes_its_handles(node, open_store):
 def test_standalone_handle_reports_leader_and_stops_thread_on_close(node):
     with LeadershipHandle(node.endpoint) as handle:
         wait_for_state(handle, is_leader=True)
-        thread = handle._polling_thread._thread
+        thread = handle._background_thread._thread
     assert not thread.is_alive()
     with pytest.raises(errors.InvalidArgument):
         LeadershipHandle("nonsense")
@@ -225,9 +216,7 @@ def test_leader_is_unknown_in_forked_child(handle, monkeypatch):
 
 def test_exception_in_leadership_poll_is_reported_and_wakes_waiters(store, monkeypatch, caplog):
     """Otherwise the bug would go unnoticed, and all waits would hang."""
-    thread_errors = []
-    monkeypatch.setattr(threading, "excepthook", lambda failure: thread_errors.append(failure.exc_type))
-    monkeypatch.setattr(LeaderView, "_apply_poll_result", lambda _self, poll: 1 / 0)
+    monkeypatch.setattr(AsyncLeadershipHandle, "_apply_poll_result", lambda _self, poll: 1 / 0)
     with store.leadership() as handle:
         assert handle.wait(LIMIT_MS, UNKNOWN_LEADERSHIP) is None
-    assert thread_errors == [ZeroDivisionError] or "because of a bug" in caplog.text
+    until(lambda: "because of a bug" in caplog.text, "the log record")

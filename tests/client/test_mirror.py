@@ -170,8 +170,8 @@ async def test_mirror_relists_after_compaction_and_reports_diff(danube_node, mon
             store.put("/m/new", 1)
             store.delete("/m/gone")
             store.compact(store.revision())
-            watch._connection._protocol.next_revision = 2
-            watch._connection._protocol.on_disconnect(0.0)
+            watch._stream.protocol.next_revision = 2
+            watch._stream.protocol.on_disconnect(0.0)
             await mirror.wait(store.revision(), LIMIT_MS)
             assert list(mirror) == ["/m/kept", "/m/new"]
     assert [(event.kind, event.key) for event in reports] == [
@@ -233,20 +233,6 @@ def test_error_in_first_on_change_is_raised_by_open(danube_store):
 
     with pytest.raises(ZeroDivisionError), danube_store.mirror("/m/", on_change=fail):
         pass
-
-
-def test_blocking_call_in_on_change_is_rejected(danube_store):
-    notifications = []
-
-    def wait(_):
-        try:
-            danube_store.lease().open()
-        except errors.Rejected as error:
-            notifications.append(error)
-
-    danube_store.put("/m/a", 1)
-    with danube_store.mirror("/m/", on_change=wait):
-        assert "make it from another thread" in str(notifications[0])
 
 
 def _record(key, revision):

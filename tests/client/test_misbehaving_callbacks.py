@@ -14,8 +14,8 @@ import pytest
 from danube_raft import AsyncMetadataStore, Event, MetadataStore, Record, State, errors
 from danube_raft.client.aio.lease import AsyncLease
 from danube_raft.client.aio.mirror import REVISIONS_PER_LOOP_YIELD
-from danube_raft.client.aio.subscriber import MAX_PENDING_COROUTINES
-from danube_raft.client.core.callback import CallbackTimer
+from danube_raft.client.aio.subscriber import MAX_PENDING_CALLS
+from danube_raft.client.core.callback import CallbackRunner
 from danube_raft.client.core.mirror_state import MirrorContents
 from danube_raft.client.sync.background import BackgroundThread
 from tests.support.nodes.real_node import until
@@ -30,24 +30,73 @@ def block_thread(seconds):
     select.select([], [], [], seconds)
 
 
-def test_lost_lock_error_names_slow_on_change(danube_store):
-    """The error must not blame the network."""
+@pytest.mark.parametrize("is_async", [False, True], ids=["plain", "async"])
+def test_blocking_callback_costs_no_lock_and_stops_no_mirror(danube_store, is_async):
+    is_blocked, unblock = threading.Event(), threading.Event()
 
-    def slow_report(changes):
+    def block(changes):
         if changes:
-            block_thread(TTL_MS / 1_000)
+            is_blocked.set()
+            unblock.wait(LIMIT_S)
 
-    lock = danube_store.lock("/l", ttl_ms=TTL_MS).open()
-    with danube_store.mirror("/m/", on_change=slow_report):
+    async def block_loop(changes):
+        block(changes)
+
+    with (
+        danube_store.lock("/l", ttl_ms=TTL_MS) as lock,
+        danube_store.mirror("/m/", on_change=block_loop if is_async else block),
+    ):
         danube_store.put("/m/a", 1)
-        until(lambda: lock.state is State.LOST, "the loss")
-        for _ in ("while it runs", "and afterwards"):
-            with pytest.raises(
-                errors.LeaseNotFound,
-                match=r"slow_report \(test_misbehaving_callbacks.py:\d+\) ran for [\d.]+ s",
-            ):
-                lock.check()
-            danube_store.connection().open().close()  # waits until the background thread is free again
+        assert is_blocked.wait(LIMIT_S)
+        with danube_store.mirror("/timer") as other_mirror:
+            other_mirror.wait(danube_store.put_with_ttl("/timer", 1, TTL_MS).revision)
+            until(lambda: "/timer" not in other_mirror, "the end of a whole TTL")
+        lock.check()
+        unblock.set()
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["plain", "async"])
+def test_callback_can_lock_and_wait_for_mirrors(danube_store, is_async):
+    results = queue.SimpleQueue()
+
+    def copy(changes):
+        if changes and changes[0].key == "/m/in":
+            with danube_store.lock("/l") as lock, danube_store.watch("/m/out") as watch:
+                mirror.wait(danube_store.put("/m/out", lock.token).revision)
+                results.put(mirror["/m/out"].value == next(watch).value == lock.token)
+            results.put(danube_store.keys("/l/"))
+
+    async def copy_in_loop(changes):
+        copy(changes)
+
+    with danube_store.mirror("/m/", on_change=copy_in_loop if is_async else copy) as mirror:
+        danube_store.put("/m/in", 1)
+        assert [results.get(timeout=LIMIT_S) for _ in range(2)] == [True, []]
+
+
+def test_callback_cannot_open_mirror_with_on_change(danube_store):
+    with pytest.raises(errors.Rejected, match="open it in another thread"):
+        danube_store.mirror("/m/", on_change=lambda _: danube_store.mirror("/n/", on_change=list).open()).open()
+
+
+def test_close_waits_for_running_plain_on_change_but_drops_the_rest(danube_store, monkeypatch, threads):
+    monkeypatch.setattr("danube_raft.client.aio.subscriber.CLOSE_TIMEOUT_MS", 50)
+    values, unblock = [], threading.Event()
+
+    def on_change(events):
+        for event in events:
+            unblock.wait(LIMIT_S)
+            values.append(event.value)
+
+    mirror = danube_store.mirror("/m", on_change=on_change).open()
+    danube_store.put_many([("/m", 1), ("/m", 2)])
+    until(lambda: len(mirror._async_resource._on_change.calls) == 2, "both changes")
+    closing = threads.submit(mirror.close)
+    until(lambda: mirror._async_resource._on_change._is_discarding, "the timeout of the close")
+    assert not closing.done()
+    unblock.set()
+    closing.result(LIMIT_S)
+    assert values == [1]
 
 
 async def test_lost_lease_error_names_slow_listener(danube_node):
@@ -94,8 +143,8 @@ def test_lost_lease_error_names_denied_renewal(danube_store, monkeypatch):
 
 
 def test_fast_callback_is_not_reported_as_slow():
-    callbacks = CallbackTimer()
-    callbacks.run(list, ())
+    callbacks = CallbackRunner()
+    callbacks.invoke(list, ())
     assert callbacks.find_slowest(0.0) == ("", 0.0)
 
 
@@ -197,7 +246,7 @@ async def test_request_timeout_names_slow_callback(node, monkeypatch):
 
 
 def test_failed_first_on_change_leaves_no_open_watch(danube_store):
-    background = BackgroundThread.get_or_start(danube_store)
+    background = BackgroundThread.get_or_start(danube_store._pool)
     for _ in range(3):
         with pytest.raises(ZeroDivisionError):
             danube_store.mirror("/m/", on_change=raise_bug).open()
@@ -223,7 +272,7 @@ def test_mirror_wait_times_out_despite_blocked_callback(danube_store):
         danube_store.put("/m/a", 1)
         assert is_blocked.wait(LIMIT_S)
         assert "/m/a" in mirror
-        with pytest.raises(errors.Timeout, match=r"stuck_report \(.*\) ran for"):
+        with pytest.raises(errors.Timeout, match="revision 99 was not reached"):
             mirror.wait(99, timeout_ms=0)
         unblock.set()
 
@@ -257,7 +306,7 @@ def test_async_on_change_keeps_order_survives_errors_and_is_cancelled(danube_sto
 async def test_mirror_pauses_for_pending_async_calls_and_loses_no_change(danube_node):
     values, unblock = asyncio.Queue(), asyncio.Event()
     # A call counts as pending only two iterations of the loop later.
-    change_count = MAX_PENDING_COROUTINES + 4 * REVISIONS_PER_LOOP_YIELD
+    change_count = MAX_PENDING_CALLS + 4 * REVISIONS_PER_LOOP_YIELD
 
     async def on_change(events):
         for event in events:
@@ -269,9 +318,9 @@ async def test_mirror_pauses_for_pending_async_calls_and_loses_no_change(danube_
         AsyncMetadataStore(danube_node.endpoint) as store,
         store.mirror("/paused", on_change=on_change) as mirror,
     ):
-        await store.put_many(("/paused", value) for value in range(MAX_PENDING_COROUTINES))
+        await store.put_many(("/paused", value) for value in range(MAX_PENDING_CALLS))
         await mirror.wait((await store.get("/paused")).mod_revision, 1_000 * LIMIT_S)
-        await store.put_many(("/paused", value) for value in range(MAX_PENDING_COROUTINES, change_count))
+        await store.put_many(("/paused", value) for value in range(MAX_PENDING_CALLS, change_count))
         with pytest.raises(errors.Timeout):
             await mirror.wait(await store.revision(), 200)
         states = asyncio.Queue()

@@ -17,7 +17,7 @@ from danube_raft import (
     Prefix,
     when,
 )
-from danube_raft.client.core import leader_view
+from danube_raft.client.aio import leadership
 from danube_raft.errors import Corrupt, LeaseNotFound
 from tests.support.nodes.ports import free_ports
 
@@ -40,7 +40,7 @@ def wait_for_leadership(handle, is_leader):
 
 
 def test_embedded_node_reports_leadership_until_stopped(tmp_path, monkeypatch):
-    monkeypatch.setattr(leader_view, "LONG_POLL_MS", 100)
+    monkeypatch.setattr(leadership, "LONG_POLL_MS", 100)
     node = create_node(tmp_path)
     with node.leadership() as handle:
         assert handle.state == Leadership(False, None, None, 0)

@@ -5,7 +5,6 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-import zmq
 
 from danube_raft import AsyncMetadataStore, errors
 from danube_raft.client.aio import pool as async_pool
@@ -102,15 +101,8 @@ async def test_watch_collected_during_close_does_not_block_it(node):
         await watch.changes(10)
     # The garbage collector clears weak references before it runs finalizers.
     store._pool.unregister(watch)
-    connection, closing = watch._connection, asyncio.create_task(store.aclose())
-
-    def release_after_termination():
-        with pytest.raises(zmq.ContextTerminated):
-            until(lambda: connection._link.is_connected and None, "the termination")
-        connection.release()
-
-    await asyncio.to_thread(release_after_termination)
-    await asyncio.wait_for(closing, TIMEOUT_S)
+    await asyncio.wait_for(store.aclose(), TIMEOUT_S)
+    assert not watch.connected
 
 
 @pytest.mark.parametrize("request_", [operation.lease_confirm(7), operation.empty_read()], ids=["confirmation", "read"])

@@ -1,19 +1,11 @@
 """With a timeout of 0, a call returns what is available without blocking."""
 
 import asyncio
-import itertools
 
 import pytest
 
 from danube_raft import AsyncMetadataStore, Leadership, errors
-from danube_raft.client.core import watch_connection
-from danube_raft.client.core.endpoints import Endpoints
-from danube_raft.client.core.session import ClientSession
-from danube_raft.client.core.watch_connection import WatchConnection
-from danube_raft.client.core.watch_protocol import WatchOptions, WatchProtocol
-from danube_raft.client.value import JSON
 from danube_raft.wire import client as wire
-from danube_raft.wire import codec
 from tests.support.client.fake_node import put_event
 from tests.support.nodes.real_node import until
 
@@ -87,65 +79,3 @@ def test_leadership_wait_with_zero_timeout_reports_change(node, open_store):
         assert leadership.wait(0, known_state) is None
         node.set_leader(8, 2)
         assert until(lambda: leadership.wait(0, known_state), "the leader change").current_leader == 8
-
-
-class LeaderlessLink:
-    """A connection to a node that has no leader."""
-
-    endpoint, is_connected, is_lost = "a:1", True, False
-
-    def __init__(self, protocol):
-        self._protocol = protocol
-
-    def send(self, _):
-        return True
-
-    def receive(self):
-        header = (wire.VERSION, self._protocol._watch_id, errors.NoLeader.code, 7, 1, 1, 1)
-        return codec.pack((*header, "no leader", None))
-
-    def close(self):
-        """Do nothing, because the stub has no sockets."""
-
-
-def test_rejected_watch_does_not_busy_loop(monkeypatch):
-    """The clock is frozen, so a busy loop until the connect timeout would never end."""
-    monkeypatch.setattr(watch_connection, "now_ms", lambda: 5_000.0)
-    protocol = WatchProtocol(ClientSession(), JSON, WatchOptions(("/",)), 2, 0, 5_000.0)
-    watch = WatchConnection(lambda _: LeaderlessLink(protocol), protocol, Endpoints(("a:1",)))
-    assert len(list(itertools.islice(watch.changes(0, None), 100))) < 10
-
-
-class SlowLink:
-    """A connection to a distant node."""
-
-    endpoint, is_connected, is_lost = "a:1", False, False
-
-    def __init__(self):
-        self.sent = []
-
-    def send(self, body):
-        self.sent.append(body)
-        return True
-
-    def close(self):
-        """Do nothing, because the stub has no sockets."""
-
-
-def test_interrupted_watch_poll_does_not_restart_connection_attempt():
-    """Otherwise a mirror would stall while an application writes often and waits for each write."""
-    links = []
-
-    def connect(_):
-        links.append(SlowLink())
-        return links[-1]
-
-    protocol = WatchProtocol(ClientSession(), JSON, WatchOptions(("/",)), 2, 0, 0.0)
-    watch = WatchConnection(connect, protocol, Endpoints(("a:1", "b:1")))
-    for _ in range(3):
-        steps = watch.changes(None, None)
-        next(steps)
-        steps.close()
-    links[0].is_connected = True
-    next(watch.changes(None, None))
-    assert [len(link.sent) for link in links] == [1]

@@ -1,6 +1,6 @@
 """A simulated watcher. It runs the real logic of `client/core/watch_protocol.py` over simulated connections.
 
-It replaces the socket code of `client/core/watch_connection.py`: it connects, subscribes, drains frames and grants
+It replaces the socket code of `client/aio/watch_stream.py`: it connects, subscribes, drains frames and grants
 credit. It detects a dead node by disconnect or timeout, and resumes at the next endpoint from the first missing
 revision. The seed determines its behavior as an application:
 
@@ -152,7 +152,7 @@ class Watcher:
         self.watches.append(WatchHistory(self.client.number, self._profile.options, revision))
         session = self.client.application.session
         cluster_id = 0 if session.token is None else session.token[0]
-        self._stream = WatchProtocol(session, RAW, self._profile.options, revision, cluster_id, self._now_ms())
+        self._stream = WatchProtocol(session, self._profile.options, revision, cluster_id, self._now_ms())
         self._env.trace.add(self._env.schedule.now, "watch", self.client.number, revision)
         self._process_watch_until_blocked()
 
@@ -186,7 +186,7 @@ class Watcher:
                     return
 
     def _deliver_revision(self, stream):
-        revision_changes = stream.pop_revision()
+        revision_changes = stream.ready_revisions.popleft()
         self._send_flow_control_requests(stream)
         watch, events = self.watches[-1], tuple([Event.of(fields, RAW) for fields in revision_changes.raw_events])
         self._env.report_fact(WatchEventsDelivered(watch, revision_changes.revision, events))
@@ -312,12 +312,11 @@ class Watcher:
             if not connection.inbox:
                 return
             body = connection.inbox.popleft()
-            message_bytes = len(body)
             try:
-                for reply in wire.unpack_replies(body):
+                for reply, size_bytes in zip(wire.unpack_replies(body), codec.measure_stream(body), strict=True):
                     if reply[wire.REPLY_REQUEST_ID] == self._watch_id and reply[wire.REPLY_STATUS] == wire.STATUS_OK:
                         self._env.report_fact(WatchFrameReceived(self.watches[-1], reply[wire.REPLY_RESULT :]))
-                    message_bytes = stream.receive(reply, message_bytes, self._now_ms())
+                    stream.receive(reply, size_bytes, self._now_ms())
             except codec.Malformed:
                 stream.on_disconnect(self._now_ms())
 

@@ -21,6 +21,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import zmq
 
+from danube_raft.client.aio.watch_connection import WatchConnections
 from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure, Keyring
 from danube_raft.client.core.link import Link, now_ms, open_context
 from danube_raft.client.core.multiplexer import Multiplexer
@@ -134,6 +135,7 @@ class AsyncChannel:
         """The event loop of the client, or None before its first use."""
         self.multiplexer = Multiplexer(self._ensure_link)
         self.context = open_context()
+        self.watch_connections: WatchConnections | None = None
         self.timed_call_count = 0
         """The calls in flight whose latency is measured. See `record_arrival`."""
         self._drained_at = now_ms()
@@ -238,6 +240,8 @@ class AsyncChannel:
     def close(self) -> asyncio.Future[None]:
         """Fail the calls in flight and close the connections. The result is done once ZeroMQ's threads have exited."""
         self.multiplexer.abort("the store is closed")
+        if self.watch_connections is not None:
+            self.watch_connections.close()
         if self._timer is not None:
             self._timer.cancel()
         while self._link_pollers:

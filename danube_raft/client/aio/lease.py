@@ -34,7 +34,7 @@ from danube_raft.client.aio.managed import AsyncManagedResource, start_backgroun
 from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.aio.subscriber import finish_calls, get_mirror_open_times
 from danube_raft.client.aio.watch import AsyncWatch
-from danube_raft.client.core.callback import get_callback_timer
+from danube_raft.client.core.callback import get_callback_runner
 from danube_raft.client.core.link import FORKED_MESSAGE, now_ms
 from danube_raft.client.core.operation import (
     Request,
@@ -444,7 +444,7 @@ class AsyncLease(AsyncManagedResource):
         if isinstance(self._last_error, PermissionDenied | Unauthenticated | ClusterIdMismatch):
             return f"{reason}, because the cluster rejected the renewal: {self._last_error.message}"
 
-        callback_name, duration_ms = get_callback_timer(self._loop).find_slowest(self._renewed_at)
+        callback_name, duration_ms = get_callback_runner(self._loop).find_slowest(self._renewed_at)
         if duration_ms >= self._ttl_ms / RENEWALS_PER_TTL:
             return (
                 f"{reason}, because {callback_name} ran for {duration_ms / 1_000:.3g} s: listeners and on_change block "

@@ -49,7 +49,7 @@ class AsyncManagedResource(ABC):
         """Register a callback that receives each new `State` shortly after the state changes.
 
         If the object is open and not `CONNECTED`, the listener is also called with the current state. It may be
-        `async def`. It must not block, because that delays all background work, including lease renewals.
+        `async def`. With the asyncio client it must not block, because it runs in the event loop.
         """
         subscriber = Subscriber(listener, self._busy_subscribers, self._callback_gates)
         if self._loop is None:
@@ -118,7 +118,7 @@ class AsyncManagedResource(ABC):
 
     @property
     def _callback_gates(self) -> tuple[CallbackGate, ...]:
-        return (self._callback_gate, self._store._callback_gate)  # noqa: SLF001 -- internal to the client
+        return (self._callback_gate, self._store._pool.callback_gate)  # noqa: SLF001 -- internal to the client
 
     def _can_close(self) -> bool:
         """Whether this process can close it. Raises Rejected in another event loop."""

@@ -26,7 +26,7 @@ from danube_raft.client.aio.channel import resolve_future
 from danube_raft.client.aio.managed import AsyncManagedResource, start_background_task
 from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.aio.subscriber import (
-    MAX_PENDING_COROUTINES,
+    MAX_PENDING_CALLS,
     Subscriber,
     finish_calls,
     get_calling_subscriber,
@@ -59,7 +59,7 @@ FAILOVER_GRACE_MS = 2 * STATE_CHECK_INTERVAL_MS
 """If the watch fails over to another node within this time, the state stays CONNECTED."""
 REVISIONS_PER_LOOP_YIELD = 16
 """Yield to other tasks after this many revisions. `core/mirror_state.py` also yields within a large revision."""
-MAX_READ_AHEAD_CALLS = 64 * MAX_PENDING_COROUTINES
+MAX_READ_AHEAD_CALLS = 64 * MAX_PENDING_CALLS
 """With this many pending calls, a mirror pauses even if a callback waits for it."""
 
 
@@ -307,7 +307,7 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
         self._is_awaited_by_callback = False
 
     async def aclose(self) -> None:
-        """Close the mirror, after up to 5 s for an async `on_change`. In a forked process, this does nothing."""
+        """Close the mirror, after up to 5 s for `on_change`. In a forked process, this does nothing."""
         if not self._can_close():
             return
         on_change = self._on_change
@@ -336,6 +336,15 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
                 if not self._contents.is_loaded:
                     raise Timeout(f"{error.message}, because {self._contents.describe_not_open()}") from None
                 raise
+
+    async def _wait_with_calls(self, revision: int, timeout_ms: int) -> None:
+        """Like `wait`, but use the rest of the timeout to wait for the plain calls of `on_change` that are due."""
+        deadline = now_ms() + timeout_ms
+        await self.wait(revision, timeout_ms)
+        if self._on_change is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout((deadline - now_ms()) / 1_000):
+                    await self._on_change.wait_for_returns()
 
     async def _open_first_watch(self) -> AsyncWatch:
         if self._on_change is not None:
@@ -369,7 +378,7 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
 
     async def _apply_events(self, events: Sequence[Event], revision: int) -> None:
         if self._on_change is not None:
-            if len(self._on_change.calls) < MAX_PENDING_COROUTINES // 2:
+            if len(self._on_change.calls) < MAX_PENDING_CALLS // 2:
                 self._is_lagging = False
             elif events:
                 await self._wait_for_capacity(self._on_change)
@@ -377,7 +386,7 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
         self._notify_on_change(changes)
 
     async def _wait_for_capacity(self, on_change: Subscriber[list[Event]]) -> None:
-        while len(on_change.calls) >= MAX_PENDING_COROUTINES and on_change.close_deadline is None:
+        while len(on_change.calls) >= MAX_PENDING_CALLS and on_change.close_deadline is None:
             self._is_lagging = True
             self._notify_listeners(self.state)
 
@@ -385,13 +394,11 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
             if is_awaited and self._is_awaited_by_callback and len(on_change.calls) < MAX_READ_AHEAD_CALLS:
                 return
 
-            # The first call has no task of its own.
-            call = on_change.task or asyncio.Future[None]()
             with suppress(TimeoutError):
                 async with asyncio.timeout(None) as self._poll_cancel_scope:
-                    await asyncio.wait([call], timeout=STATE_CHECK_INTERVAL_MS / 1_000)
+                    is_stuck = not await on_change.wait_for_progress(STATE_CHECK_INTERVAL_MS / 1_000)
                     # A call that is stuck may depend on the task or thread that waits.
-                    if is_awaited and not call.done():
+                    if is_awaited and is_stuck:
                         self._is_awaited_by_callback = True
             self._poll_cancel_scope = None
 

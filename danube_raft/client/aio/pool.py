@@ -25,13 +25,15 @@ from danube_raft.client.aio.cancel_scope import CancelScope
 from danube_raft.client.aio.channel import AsyncChannel, resolve_future, sleep_ms
 from danube_raft.client.aio.permits import AsyncPermits
 from danube_raft.client.aio.subscriber import Subscriber, finish_calls
+from danube_raft.client.aio.watch_connection import WatchConnections
 from danube_raft.client.aio.watch_start import WriteBarrier
 from danube_raft.client.aio.window import LIGHT_LOAD, Window
 from danube_raft.client.core.call import SERIAL_WINDOW_FULL_MESSAGE, Call
-from danube_raft.client.core.callback import get_callback_timer
+from danube_raft.client.core.callback import get_callback_runner
+from danube_raft.client.core.callback_gate import CallbackGate
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
-from danube_raft.client.core.link import ForkGuard, Link, now_ms
+from danube_raft.client.core.link import ForkGuard, now_ms
 from danube_raft.client.core.operation import estimate_size
 from danube_raft.client.core.operation_traits import RENEWAL_OPS
 from danube_raft.client.core.pending_call import PendingCall
@@ -64,7 +66,9 @@ class AsyncCloseable(Protocol):
 class AsyncPool:
     """The connections and the session of one asynchronous store."""
 
-    def __init__(self, keyring: Keyring) -> None:
+    def __init__(self, keyring: Keyring, endpoints: Endpoints) -> None:
+        self.endpoints = endpoints
+        self.callback_gate = CallbackGate()
         self.channel = AsyncChannel(keyring)
         self.session = ClientSession()
         self.owner = ForkGuard(self)
@@ -135,9 +139,13 @@ class AsyncPool:
         self.session = ClientSession()
         inherited_channel.abandon()
 
-    def connect(self, endpoint: str) -> Link:
-        """Open a link."""
-        return self.channel.connect(endpoint)
+    def get_watch_connections(self) -> WatchConnections:
+        """Return the connections of the client's watches. The client must be bound to its event loop."""
+        channel = self.channel
+        assert channel.loop is not None
+        if channel.watch_connections is None:
+            channel.watch_connections = WatchConnections(channel.loop, channel.connect, self.session, self.endpoints)
+        return channel.watch_connections
 
     def check_usable(self) -> asyncio.AbstractEventLoop:
         """The running loop. Raises Rejected if the store is closed or belongs to another loop."""
@@ -242,7 +250,7 @@ class AsyncPool:
             window.release(permit_count)
 
         if pending_call.error is not None:
-            get_callback_timer().annotate_error(pending_call.error, started_at)
+            get_callback_runner().annotate_error(pending_call.error, started_at)
             try:
                 raise pending_call.error.with_traceback(None)
             finally:

@@ -810,7 +810,7 @@ class AsyncMetadataStore(AsyncAdminStore):
         Args:
             prefix: The key prefix to mirror.
             on_change: Called first with all existing records, then with the events of each revision after the mirror
-                has applied them. It may be `async def`, and must not block.
+                has applied them. It may be `async def`. With the asyncio client it must not block.
             max_bytes: Memory limit in bytes. If the records exceed it, the mirror fails with `RequestTooLarge`.
             exact: Treat `prefix` as a single key, as in `watch`.
         """

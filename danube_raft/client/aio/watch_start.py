@@ -14,25 +14,23 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from danube_raft.client.aio.cancel_scope import CancelScope
-from danube_raft.client.core.watch_connection import WatchConnection
+from danube_raft.client.core.watch_protocol import WatchPosition
 from danube_raft.errors import Timeout
 
 
 class WatchStart:
-    """The read of one watch's start revision, whose result is the watch's connection."""
+    """The read of one watch's start revision."""
 
-    def __init__(
-        self, barrier: WriteBarrier, open_connection: Callable[[], Coroutine[Any, Any, WatchConnection]]
-    ) -> None:
+    def __init__(self, barrier: WriteBarrier, find_start: Callable[[], Coroutine[Any, Any, WatchPosition]]) -> None:
         self._barrier = barrier
-        self._open_connection = open_connection
-        self._task: asyncio.Task[WatchConnection] | None = None
+        self._find_start = find_start
+        self._task: asyncio.Task[WatchPosition] | None = None
         barrier.add(self)
 
-    def run(self) -> asyncio.Task[WatchConnection]:
+    def run(self) -> asyncio.Task[WatchPosition]:
         """Return the task of the read, and create it if necessary. It needs the client's event loop."""
         if self._task is None:
-            self._task = asyncio.create_task(self._open_connection(), name="danube-raft-watch")
+            self._task = asyncio.create_task(self._find_start(), name="danube-raft-watch")
             self._task.add_done_callback(self._on_done)
         return self._task
 
@@ -42,7 +40,7 @@ class WatchStart:
         if self._task is not None and self._task.cancel():
             await asyncio.wait([self._task])
 
-    def _on_done(self, task: asyncio.Task[WatchConnection]) -> None:
+    def _on_done(self, task: asyncio.Task[WatchPosition]) -> None:
         self._barrier.remove(self)
         if not task.cancelled():
             # Otherwise asyncio would log the error of a watch that the application never reads.

@@ -1,20 +1,19 @@
-"""Timing of the application callbacks that the event loop runs: listeners, and `on_change` of mirrors.
+"""Runs the application's callbacks in the event loop of an asyncio client: listeners, and `on_change` of mirrors.
 
-A running callback blocks everything else in the event loop, including requests and lease renewals. Each call is timed,
-so that the error for a lost lease can name the slow callback instead of blaming the network.
+A running callback blocks everything else in that loop, including requests and lease renewals. Each call is timed, so
+that the error for a lost lease can name the slow callback instead of blaming the network.
 
-The synchronous client installs a subclass of `CallbackTimer`, which keeps the event loop out of the callbacks' sight.
+The synchronous client installs a subclass that runs them elsewhere (`runtime/callback_thread.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from operator import itemgetter
 from pathlib import PurePath
-from types import CoroutineType
 from typing import Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -35,29 +34,7 @@ class _Invocation(NamedTuple):
     ended_at: float
 
 
-class CoroutineCatcher:
-    """Calls a callback if `can_start` still allows it, and passes on the coroutine that it returns, if any."""
-
-    def __init__(
-        self, callback: Callable[[Any], object], can_start: Callable[[Any], bool], on_coroutine: Callable[[Any], object]
-    ) -> None:
-        self.callback = callback
-        self._can_start = can_start
-        self._on_coroutine = on_coroutine
-
-    def __call__(self, argument: object) -> None:
-        """Call the callback."""
-        if not self._can_start(argument):
-            return
-        result = self.callback(argument)
-        if isinstance(result, CoroutineType):
-            self._on_coroutine(result)
-
-    def __repr__(self) -> str:
-        return repr(self.callback)
-
-
-class CallbackTimer:
+class CallbackRunner:
     """The callbacks of one event loop. Any thread may use `find_slowest`."""
 
     def __init__(self) -> None:
@@ -65,32 +42,28 @@ class CallbackTimer:
         self._running_calls: tuple[_Invocation, ...] = ()
         """The call in progress, if any."""
 
-    @property
-    def has_pending_calls(self) -> bool:
-        """Whether calls have left the event loop and have not returned yet."""
-        return False
+    def schedule(self, function: Callable[[], object]) -> None:
+        """Call a function where callbacks run, after those that were scheduled before. Its exception is logged."""
+        asyncio.get_running_loop().call_soon(function)
 
-    def schedule(self, callback: Callable[[Any], object], argument: Any) -> None:
-        """Call a callback after those that were scheduled before. Its exception is logged."""
-        asyncio.get_running_loop().call_soon(self.run, callback, argument)
-
-    async def run_and_wait(self, callback: Callable[[Any], object], argument: Any) -> None:
-        """Call a callback, and raise its exception."""
-        self.run(callback, argument)
-
-    def run_after_callbacks(self, function: Callable[[], object]) -> None:
-        """Call a function of the client once no calls are pending."""
+    def call_in_loop(self, loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:  # noqa: ARG002
+        """Return from a scheduled function to the loop that has scheduled it."""
         function()
 
-    def _invoke(self, callback: Callable[[Any], object], argument: Any) -> None:
-        callback(argument)
+    async def run_and_wait(self, function: Callable[[], T]) -> T:
+        """Call a function where callbacks run, and return its result or raise its exception."""
+        return function()
 
-    def run(self, callback: Callable[[Any], object], argument: Any) -> None:
-        """Call a callback, in the event loop."""
+    async def run_coroutine(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run the coroutine of a callback. After a cancellation, this ends only when the coroutine has."""
+        return await coroutine
+
+    def invoke(self, callback: Callable[[Any], object], argument: Any) -> object:
+        """Call a callback from a scheduled function."""
         started_at = now_ms()
         self._running_calls = (_Invocation(callback, started_at, math.inf),)
         try:
-            self._invoke(callback, argument)
+            return callback(argument)
         finally:
             ended_at = now_ms()
             if ended_at - started_at >= SLOW_CALLBACK_THRESHOLD_MS:
@@ -121,28 +94,21 @@ class CallbackTimer:
             error.args = (error.message,)
 
 
-_TIMERS_BY_LOOP: WeakKeyDictionary[asyncio.AbstractEventLoop, CallbackTimer] = WeakKeyDictionary()
+_RUNNERS_BY_LOOP: WeakKeyDictionary[asyncio.AbstractEventLoop, CallbackRunner] = WeakKeyDictionary()
 
 
-def get_callback_timer(loop: asyncio.AbstractEventLoop | None = None) -> CallbackTimer:
-    """Return the callback timings of an event loop (by default the running loop), which all its clients share."""
-    return _TIMERS_BY_LOOP.setdefault(loop or asyncio.get_running_loop(), CallbackTimer())
+def get_callback_runner(loop: asyncio.AbstractEventLoop | None = None) -> CallbackRunner:
+    """Return the runner of an event loop (by default the running loop), which all its clients share."""
+    return _RUNNERS_BY_LOOP.setdefault(loop or asyncio.get_running_loop(), CallbackRunner())
 
 
-def set_callback_timer(loop: asyncio.AbstractEventLoop, timer: CallbackTimer) -> None:
-    """Let `timer` run the callbacks of an event loop that has not run any. It must not refer to the loop."""
-    _TIMERS_BY_LOOP[loop] = timer
-
-
-def call_soon(callback: Callable[[T], object], argument: T) -> None:
-    """Schedule a timed callback on the running event loop."""
-    get_callback_timer().schedule(callback, argument)
+def set_callback_runner(loop: asyncio.AbstractEventLoop, runner: CallbackRunner) -> None:
+    """Let `runner` run the callbacks of an event loop that has not run any. It must not refer to the loop."""
+    _RUNNERS_BY_LOOP[loop] = runner
 
 
 def _describe_callback(callback: Callable[..., object]) -> str:
     """Return the qualified name and source location of a callback."""
-    if isinstance(callback, CoroutineCatcher):
-        callback = callback.callback
     while isinstance(callback, partial):
         callback = callback.func
     name = getattr(callback, "__qualname__", type(callback).__qualname__)

@@ -9,7 +9,6 @@ from danube_raft.client.core.hedging import Hedging
 from danube_raft.client.core.pacing import Pacing
 from danube_raft.client.core.retry_budget import RetryBudget
 from danube_raft.client.core.silence import Silence
-from danube_raft.client.core.watch_group import WatchGroup
 from danube_raft.errors import InvalidArgument
 from danube_raft.net import is_unix_endpoint
 from danube_raft.wire.address import split_host_port
@@ -97,8 +96,8 @@ class Endpoints:
         self.pacing = Pacing()
         self.retry_budget = RetryBudget()
         self.silence = Silence()
-        self.watch_groups: dict[str, WatchGroup] = {}
-        """By address."""
+        self.up_to_date_at_by_address: dict[str, float] = {}
+        """For each node that has served a watch: the latest time at which it is known not to have lagged."""
 
     def needs_preparation(self, is_write: bool, now: float) -> bool:
         """Whether a request may have to update the client's revision, members or cluster first."""
@@ -118,9 +117,10 @@ class Endpoints:
             self._discovery_deadline = due_at + max_delay_ms
         return is_due
 
-    def postpone_discovery(self, group: WatchGroup, up_to_date_at: float) -> None:
+    def record_up_to_date(self, address: str, up_to_date_at: float) -> None:
         """Record a heartbeat, check or write. Only at the preferred node does it show that session reads are recent."""
-        if group is self.watch_groups.get(self.addresses[self.preferred_index]):
+        self.up_to_date_at_by_address[address] = max(self.up_to_date_at_by_address[address], up_to_date_at)
+        if address == self.addresses[self.preferred_index]:
             due_at = up_to_date_at + MEMBER_DISCOVERY_INTERVAL_MS + self.pacing.grace_ms(up_to_date_at)
             self._next_member_discovery_at = max(self._next_member_discovery_at, min(due_at, self._discovery_deadline))
 
@@ -216,11 +216,8 @@ class Endpoints:
         if is_write:
             self._last_write_latency_ms = latency_ms
             self._revision_confirmed_at = now
-            watch_group = self.watch_groups.get(self.addresses[index]) if self.watch_groups else None
-            if watch_group is not None:
-                up_to_date_at = now - latency_ms
-                watch_group.postpone_check(up_to_date_at)
-                self.postpone_discovery(watch_group, up_to_date_at)
+            if self.addresses[index] in self.up_to_date_at_by_address:
+                self.record_up_to_date(self.addresses[index], now - latency_ms)
 
         if index != initial_index:
             self.deprioritize(initial_index)

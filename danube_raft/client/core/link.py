@@ -11,12 +11,6 @@ responds to every request by its timeout, if only with an error. If nothing at a
 *mute* once the probe has completed its handshake, and its owner replaces it at its next use. A frozen node completes no
 handshake, so it keeps its link, and requests to it time out as usual.
 
-Threads and tasks share the watch implementation, which is a generator of `Steps`. It sends and receives without
-blocking, and yields a `Wait` when it is idle. A thread waits with a poller (`sync/watch.py`), and a task with the event
-loop (`aio/watch.py`). A wait may return early, so the generator rechecks its state. It may be abandoned at any yield,
-and a new generator then resumes the work. It may also yield a `HandshakeDiagnosis`, whose result the I/O thread or
-task sends back.
-
 A revision or listing can have 100,000 keys, and the event loop must keep renewing leases while they are processed.
 Every loop over such keys therefore yields after ITEMS_PER_YIELD items.
 """
@@ -36,7 +30,7 @@ from collections.abc import Callable, Generator
 from contextlib import suppress
 from functools import partial
 from time import sleep  # the simulator replaces `time` with its own clock
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias
 
 import zmq
 import zmq.backend
@@ -50,10 +44,8 @@ from danube_raft.eintr import SignalSafeContext, retry_on_eintr
 from danube_raft.errors import InvalidArgument, Overloaded, Rejected
 from danube_raft.net import enable_keepalive, ipc_url, is_ip_address, is_unix_endpoint, resolve_in_background
 
-T = TypeVar("T")
-
 MAX_SOCKETS = 16_384
-"""Maximum number of sockets per client, including those of its watches."""
+"""Maximum number of sockets per client."""
 DEAD_PEER_TIMEOUT_MS = 4_000
 """A connection is considered lost when its peer has been unreachable for this long."""
 TCP_CONNECT_TIMEOUT_MS = 2_000
@@ -82,8 +74,6 @@ _link_id_counter = itertools.count()
 _MONITOR_EVENT_STRUCT = struct.Struct("=hi")
 """The first frame of a monitor's message: the event and its value."""
 
-Connect: TypeAlias = Callable[[str], "Link"]
-"""Opens a link to an endpoint."""
 HandshakeDiagnosis: TypeAlias = Callable[[], HandshakeFailure]
 """Diagnoses a failed handshake (`Keyring.diagnose_handshake`). It may block briefly."""
 
@@ -224,23 +214,19 @@ def _socket_limit_error(error: zmq.ZMQError | OSError | RuntimeError) -> Overloa
     return Overloaded(f"cannot create a socket or thread for a connection: {reason} (see `ulimit -n` and `ulimit -u`)")
 
 
-def find_descriptor_shortage() -> Overloaded | None:
-    """Return an error if the process has no free descriptor, which ZeroMQ reports like a refused connection."""
+def find_descriptor_shortage(needed_count: int = 1) -> Overloaded | None:
+    """Return an error if the process lacks descriptors, which ZeroMQ reports like a refused connection."""
+    descriptors: list[int] = []
     try:
-        # One call opens and closes a descriptor, so an interrupt cannot leak it. `os.listdir` would do that too, but
-        # detectors of blocking calls reject it in an event loop.
-        next(map(os.close, map(os.open, [os.devnull], [os.O_RDONLY])))
+        while len(descriptors) < needed_count:
+            descriptors.append(os.open(os.devnull, os.O_RDONLY))
     except OSError as error:
-        if is_descriptor_shortage(error):
+        if error.errno in (errno.EMFILE, errno.ENFILE):
             return _socket_limit_error(error)
-        if error.errno is None:  # such as the TimeoutError of a signal handler
-            raise
+    finally:
+        for descriptor in descriptors:
+            os.close(descriptor)
     return None
-
-
-def is_descriptor_shortage(error: OSError) -> bool:
-    """Whether the process or the system has reached its limit on open files."""
-    return error.errno in (errno.EMFILE, errno.ENFILE)
 
 
 def _find_ipc_url(endpoint: str) -> str | None:
@@ -546,7 +532,7 @@ class Link:
 
 
 class Connector:
-    """Opens the links of one channel or watch, and can close them even if an interrupt has made their user lose one."""
+    """Opens the links of one channel, and can close them even if an interrupt has made their user lose one."""
 
     def __init__(self, context: zmq.Context[Any], keyring: Keyring) -> None:
         self._context = context
@@ -563,32 +549,24 @@ class Connector:
             link.close()
 
 
-class Wait(NamedTuple):
-    """Wait until a time, or until the link is lost or its socket is ready for `flags`."""
-
-    deadline: float
-    link: Link | None = None
-    flags: int = zmq.POLLIN
-
-
-YIELD_TO_LOOP = Wait(0.0)
-"""A wait that only yields to the other tasks of the event loop."""
 ITEMS_PER_YIELD = 500
 """Events or records to process before yielding to other tasks. A batch takes a few milliseconds."""
 
 GIL_HANDOFF_SLEEP_S = 0.000_01
 
 
-@types.coroutine
-def yield_control() -> Generator[None, None, None]:
-    """Yield to the other tasks of the event loop, and to other threads.
+def hand_over_gil() -> None:
+    """Let other threads run.
 
     A thread that waits for the GIL requests it after 5 ms. The event loop releases the GIL more often, but reacquires
     it before the other thread wakes up, which restarts that thread's wait. A short sleep lets the other thread acquire
     it.
     """
     sleep(GIL_HANDOFF_SLEEP_S)
+
+
+@types.coroutine
+def yield_control() -> Generator[None, None, None]:
+    """Yield to the other tasks of the event loop, and to other threads."""
+    hand_over_gil()
     yield
-
-
-Steps: TypeAlias = Generator[Wait | HandshakeDiagnosis, Any, T]

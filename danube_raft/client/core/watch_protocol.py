@@ -4,11 +4,12 @@
 subscription starts there. Duplicate events after a reconnect or restart are recognized by their revision and dropped. A
 revision that spans several frames is buffered until it is complete, and is dropped if the connection is lost first.
 
-Flow control is credit-based. The node may send only as many bytes as it has credit for, and regains credit when the
-caller consumes a revision, so a slow reader slows only its own watch. Every PROGRESS_INTERVAL_MS the client requests a
-progress mark, which also keeps the watch alive on the node. If the node does not reply within PROGRESS_TIMEOUT_MS, the
-watch fails over. While heartbeats show that the node is current, an idle watch only keeps itself alive.
-`now` is monotonic milliseconds.
+Flow control is credit-based. The node may send only as many bytes as it has credit for, and regains a frame's credit
+when the caller has removed its revisions from `ready_revisions`, so a slow reader slows only its own watch.
+
+Every PROGRESS_INTERVAL_MS the client requests a progress mark, which also keeps the watch alive on the node. If the
+node does not reply within PROGRESS_TIMEOUT_MS, the watch fails over. While heartbeats show that the node is current, an
+idle watch only keeps itself alive. `now` is monotonic milliseconds.
 """
 
 from __future__ import annotations
@@ -18,22 +19,18 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypedDict
 
 from danube_raft import errors
-from danube_raft.client.core.call import ATTEMPT_TIMEOUT_MS, MAX_AUTH_FAILURES, decode_error
+from danube_raft.client.core.call import MAX_AUTH_FAILURES, decode_error
 from danube_raft.client.core.cluster import STRANGER_HINT
 from danube_raft.client.core.retry_policy import NODE_SPECIFIC_ERRORS, RETRYABLE_ERRORS
 from danube_raft.client.core.session import ClientSession
-from danube_raft.client.value import Codec
 from danube_raft.wire import client as wire
 from danube_raft.wire.byte_key import to_plain_string
 from danube_raft.wire.declarations import EmptyResult, Operation
-from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.limits import MIN_WATCH_IDLE_TIMEOUT_MS, WATCH_CREDIT_BYTES
 from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION, WireEvent
 from danube_raft.wire.watch_operations import (
-    MAX_HEARTBEAT_INTERVAL_MS,
     WatchCancelOp,
     WatchCreditOp,
-    WatchHeartbeatOp,
     WatchKeyOp,
     WatchOp,
     WatchProgressOp,
@@ -58,11 +55,19 @@ ZeroMQ's threads time to release the descriptors of the previous link."""
 
 
 class WatchedRevision(NamedTuple):
-    """The undecoded events of one revision, and the credit in bytes that the node regains when they are consumed."""
+    """The undecoded events of one revision."""
 
     revision: int
     raw_events: list[WireEvent]
-    credit: int
+    offset_bytes: int
+    """What the watch had received before the frame that completed this revision."""
+
+
+class WatchPosition(NamedTuple):
+    """The first revision of a watch, and the cluster that it belongs to, or 0 for any."""
+
+    revision: int
+    cluster_id: int
 
 
 class _SharedWatchArguments(TypedDict):
@@ -144,7 +149,6 @@ class WatchProtocol:
     def __init__(
         self,
         session: ClientSession,
-        codec: Codec,
         options: WatchOptions,
         from_revision: int,
         cluster_id: int,
@@ -153,6 +157,7 @@ class WatchProtocol:
     ) -> None:
         """`endpoint_count` is the number of endpoints. The watch fails if all of them belong to another cluster."""
         self.ready_revisions: deque[WatchedRevision] = deque()
+        """The complete revisions. Another thread may remove them from the left."""
         self.error: errors.DanubeRaftError | None = None
         self.next_revision = from_revision
         self.connected = False
@@ -161,7 +166,6 @@ class WatchProtocol:
         self.has_worked = False
         """Whether any node has ever served the watch."""
         self.retry_at = now
-        self.codec = codec
         self.allows_lag = options.consistency == wire.STALE
         self.slack_ms = 0
         """Set by the owner (`pacing.py`)."""
@@ -178,12 +182,16 @@ class WatchProtocol:
         """The number of authentication failures since that reply."""
         self._auth_grace_ends_at = now
 
-        self._watch_id = 0
-        self._control_request_ids: deque[int] = deque(maxlen=8)
+        self.watch_id = 0
+        self.control_id = 0
+        """The ID of all requests for credit and progress in this subscription. Only an error responds with it."""
         self._incomplete_revision_events: dict[str | bytes, WireEvent] = {}
         """The events of a revision that is not complete yet, by key."""
         self._partial_revision = 0
-        self._unacked_consumed_bytes = 0
+        self.received_bytes = 0
+        """The size of all frames with events."""
+        self._returned_bytes = 0
+        """How much of that the node has regained as credit."""
 
         self._next_progress_at = now
         self._last_progress_at = now
@@ -198,10 +206,9 @@ class WatchProtocol:
 
     def subscribe(self, now: float) -> bytes:
         """The request for all events from `next_revision` on, for a node that is connected."""
-        self._watch_id = self._session.next_request_id()
-        self._control_request_ids.clear()
+        self.watch_id = self._session.next_request_id()
+        self.control_id = self._session.next_request_id()
         self._incomplete_revision_events = {}
-        self._unacked_consumed_bytes = 0
         self.connected = True
 
         self._next_progress_at = now + PROGRESS_INTERVAL_MS + self.slack_ms
@@ -210,13 +217,18 @@ class WatchProtocol:
         # There may be no events. The reply to the progress request then shows that the node is alive.
         self._reply_deadline = now + PROGRESS_TIMEOUT_MS
 
-        subscription = self._pack(self._options.to_operation(self.next_revision), self._watch_id)
+        # Unread revisions keep their credit, or each subscription would let the queue grow.
+        self._returned_bytes = self._consumed_bytes
+        credit_bytes = max(0, self._options.credit_bytes - (self.received_bytes - self._returned_bytes))
+        options = self._options._replace(credit_bytes=credit_bytes)
+        subscription = self._pack(options.to_operation(self.next_revision), self.watch_id)
         return subscription + self._build_progress_request()
 
     def due_requests(self, now: float, is_node_current: Callable[[float], bool] = lambda _: False) -> bytes | None:
         """The requests that are due now: credit and keep-alive. None: there are none."""
         if now >= self._next_progress_at:
-            is_idle = not self._unacked_consumed_bytes and self._reply_deadline > self._next_progress_at
+            has_credit = self._consumed_bytes > self._returned_bytes
+            is_idle = not has_credit and self._reply_deadline > self._next_progress_at
             self._next_progress_at = now + PROGRESS_INTERVAL_MS + self.slack_ms
             if is_idle and self._next_progress_at <= self._keep_alive_at and is_node_current(now):
                 self._reply_deadline = self._next_progress_at + PROGRESS_TIMEOUT_MS
@@ -225,43 +237,26 @@ class WatchProtocol:
             self._last_progress_at = now
             self._keep_alive_at = now + KEEP_ALIVE_INTERVAL_MS
             self._reply_deadline = min(self._reply_deadline, now + PROGRESS_TIMEOUT_MS)
-            if self.slack_ms and not self._unacked_consumed_bytes:
+            if self.slack_ms and not has_credit:
                 # A node that announces its interval takes the progress request as a keep-alive.
                 return self._build_progress_request()
             return self._build_flow_control_request() + self._build_progress_request()
 
-        if self._unacked_consumed_bytes >= self._options.credit_bytes // 2:
-            return self._build_flow_control_request()
-        return None
+        return self._build_flow_control_request() if self.is_credit_due else None
+
+    @property
+    def is_credit_due(self) -> bool:
+        """Whether the node should regain credit now. Any thread may read this."""
+        return self.connected and self._consumed_bytes - self._returned_bytes >= self._options.credit_bytes // 2
 
     def expedite_progress_request(self) -> None:
         """Request the next progress mark early, because the caller is waiting for it."""
         self._next_progress_at = min(self._next_progress_at, self._last_progress_at + FAST_PROGRESS_POLL_INTERVAL_MS)
         self._keep_alive_at = self._last_progress_at
 
-    @property
-    def check_timeout_ms(self) -> int:
-        """How long a node may take for a check."""
-        return ATTEMPT_TIMEOUT_MS + self.slack_ms
-
-    def build_check(self) -> tuple[int, bytes]:
-        """Return the ID and the body of a read that a lagging node cannot complete (`watch_check.py`)."""
-        request_id = self._session.next_request_id()
-        return request_id, wire.pack_operation(EMPTY_RANGE_READ, request_id, self.check_timeout_ms, wire.LINEARIZABLE)
-
-    def build_heartbeat_request(self) -> tuple[int, bytes]:
-        """Return the ID and the body of a request for heartbeats."""
-        request_id = self._session.next_request_id()
-        return request_id, wire.pack_operation(WatchHeartbeatOp(), request_id, MAX_HEARTBEAT_INTERVAL_MS)
-
-    def build_hedged_check(self) -> bytes:
-        """Return a check for another node. If that node has compacted, the error has its compaction revision."""
-        op = EMPTY_RANGE_READ._replace(revision=1)
-        return wire.pack_operation(op, self._session.next_request_id(), self.check_timeout_ms, wire.LINEARIZABLE)
-
     def cancel(self) -> bytes:
         """Return the request that cancels the subscription."""
-        return self._pack(WatchCancelOp(watch=self._watch_id), self._session.next_request_id())
+        return self._pack(WatchCancelOp(watch=self.watch_id), self._session.next_request_id())
 
     def on_disconnect(self, now: float, auth_failure: str = "") -> None:
         """Record that the connection or the subscription was lost. Subscribe again at `retry_at`, at another endpoint.
@@ -285,13 +280,9 @@ class WatchProtocol:
 
         self._back_off(now)
 
-    def on_new_key(self, now: float) -> None:
-        """Withdraw the error Unauthenticated, because the key file has another access key. Subscribe again with it."""
-        self.error = None
-        self.on_disconnect(now)
-
     def on_socket_shortage(self, now: float) -> None:
         """Record that the process could not open a connection, which says nothing about a node. Retry at `retry_at`."""
+        self.connected = False
         self.has_node_replied = False
         # Watches that retry together could each take a part of the descriptors that one of them needs.
         self._back_off(now + self.random.uniform(0, self._backoff_ms / 2))
@@ -303,14 +294,11 @@ class WatchProtocol:
     def begin_move(self, now: float) -> None:
         """Drop a subscription that has not failed. Subscribe again at `retry_at`."""
         self.connected = False
-        self.retry_at = now + RESUME_BACKOFF_MIN_MS
+        self.retry_at = now
 
-    def rewind(self, revision: int) -> None:
-        """Drop the subscription and all buffered events. The next subscription starts after `revision`."""
-        self.connected = False
-        self.has_node_replied = False
-        self.ready_revisions.clear()
-        self.next_revision = revision + 1
+    def extend_reply_deadline(self, delayed_until: float) -> None:
+        """Count the timeout from the time until which something else than the node has delayed the reply."""
+        self._reply_deadline = max(self._reply_deadline, delayed_until + PROGRESS_TIMEOUT_MS)
 
     def next_timer_at(self) -> float:
         """The time at which `due_requests` or `has_timed_out` may change."""
@@ -328,21 +316,20 @@ class WatchProtocol:
 
     # ---------------------------------------------------------------- in
 
-    def receive(self, reply: wire.WireReply, size_bytes: int, now: float) -> int:
-        """Process one reply. `size_bytes` of its body are not counted as credit yet; returns how many remain.
-
-        Only events use credit. They count for the whole body, together with the replies before them.
-        """
+    def receive(
+        self, reply: wire.WireReply, size_bytes: int, now: float, find_new_key: Callable[[], bool] = lambda: False
+    ) -> None:
+        """Process one reply. `find_new_key` returns whether a new connection would have another access key."""
         request_id = reply[wire.REPLY_REQUEST_ID]
-        if request_id != self._watch_id and request_id not in self._control_request_ids:
-            return size_bytes
+        if request_id not in (self.watch_id, self.control_id):
+            return
         cluster_id = reply[wire.REPLY_CLUSTER_ID]
         if self.cluster_id and cluster_id != self.cluster_id:
             self._on_wrong_cluster(cluster_id, now)
-            return size_bytes
+            return
         if reply[wire.REPLY_STATUS] != wire.STATUS_OK:
-            self._on_error_reply(request_id, decode_error(reply), now)
-            return size_bytes
+            self._on_error_reply(request_id, decode_error(reply), now, find_new_key)
+            return
 
         self._disconnect_count = 0
         self._auth_failure_count = 0
@@ -350,44 +337,42 @@ class WatchProtocol:
         self.has_node_replied = self.connected
         self._reply_deadline = max(self._reply_deadline, max(self._next_progress_at, now) + PROGRESS_TIMEOUT_MS)
         self._backoff_ms = RESUME_BACKOFF_MIN_MS
-        if request_id != self._watch_id or self.error is not None:
-            return size_bytes
+        if request_id != self.watch_id or self.error is not None:
+            return
 
         self.cluster_id = cluster_id
         frame = wire.read_watch_frame(reply[wire.REPLY_RESULT :])
         self._is_awaiting_events = isinstance(frame, wire.ProgressFrame) and frame.revision < reply[wire.REPLY_REVISION]
         if isinstance(frame, wire.EventsFrame):
             self._transfer_timeout_ms = PROGRESS_TIMEOUT_MS
-            self._on_events(frame, size_bytes)
-            return 0
+            self._on_events(frame)
+            self.received_bytes += size_bytes
+            return
         if self._partial_revision <= frame.revision:
             # The rest of the buffered revision had no events for this watch.
             self._complete_revision()
         self._advance_past_revision(frame.revision)
-        return size_bytes
-
-    def pop_revision(self) -> WatchedRevision:
-        """Remove and return the next complete revision. `ready_revisions` must not be empty."""
-        revision_events = self.ready_revisions.popleft()
-        self._unacked_consumed_bytes += revision_events.credit
-        return revision_events
 
     # ---------------------------------------------------------------- internals
 
     def _pack(self, op: Operation[EmptyResult], request_id: int) -> bytes:
         return wire.pack_operation(op, request_id, consistency=self._options.consistency)
 
+    @property
+    def _consumed_bytes(self) -> int:
+        """The caller cannot consume a partial revision, so that counts at once, or the node could not send the rest."""
+        try:
+            return self.ready_revisions[0].offset_bytes
+        except IndexError:
+            return self.received_bytes
+
     def _build_progress_request(self) -> bytes:
-        request_id = self._session.next_request_id()
-        self._control_request_ids.append(request_id)
-        return self._pack(WatchProgressOp(watch=self._watch_id), request_id)
+        return self._pack(WatchProgressOp(watch=self.watch_id), self.control_id)
 
     def _build_flow_control_request(self) -> bytes:
-        request_id = self._session.next_request_id()
-        self._control_request_ids.append(request_id)
-        credit_bytes = self._unacked_consumed_bytes
-        self._unacked_consumed_bytes = 0
-        return self._pack(WatchCreditOp(watch=self._watch_id, credit_bytes=credit_bytes), request_id)
+        credit_bytes = self._consumed_bytes - self._returned_bytes
+        self._returned_bytes += credit_bytes
+        return self._pack(WatchCreditOp(watch=self.watch_id, credit_bytes=credit_bytes), self.control_id)
 
     def _on_wrong_cluster(self, cluster_id: int, now: float) -> None:
         """Disconnect from a node of another cluster. The watch fails once all endpoints have been tried."""
@@ -399,17 +384,20 @@ class WatchProtocol:
                 f"valid. After a recovery, list and watch again. {STRANGER_HINT}"
             )
 
-    def _on_error_reply(self, request_id: int, error: errors.DanubeRaftError, now: float) -> None:
+    def _on_error_reply(
+        self, request_id: int, error: errors.DanubeRaftError, now: float, find_new_key: Callable[[], bool]
+    ) -> None:
         is_node_specific = isinstance(error, NODE_SPECIFIC_ERRORS) and self._disconnect_count + 1 < self._endpoint_count
-        if request_id != self._watch_id or is_node_specific or isinstance(error, (*RETRYABLE_ERRORS, errors.Fatal)):
+        has_new_key = isinstance(error, errors.Unauthenticated) and find_new_key()
+        is_transient = is_node_specific or has_new_key or isinstance(error, (*RETRYABLE_ERRORS, errors.Fatal))
+        if request_id != self.watch_id or is_transient:
             # A node that has dropped the watch rejects the next progress request.
             if self.connected:
                 self.on_disconnect(now)
         elif self.error is None:
             self.error = error
 
-    def _on_events(self, frame: wire.EventsFrame, size_bytes: int) -> None:
-        old_ready_revision_count = len(self.ready_revisions)
+    def _on_events(self, frame: wire.EventsFrame) -> None:
         for event in frame.events:
             record = event[EVENT_RECORD]
             revision = record[MOD_REVISION]
@@ -427,17 +415,10 @@ class WatchProtocol:
             self._complete_revision()
             self._advance_past_revision(frame.revision)
 
-        if len(self.ready_revisions) > old_ready_revision_count and not frame.has_more:
-            self.ready_revisions[-1] = self.ready_revisions[-1]._replace(credit=size_bytes)
-        else:
-            # The caller cannot consume a partial revision, so return the credit now, or the node could not send the
-            # rest.
-            self._unacked_consumed_bytes += size_bytes
-
     def _complete_revision(self) -> None:
         if self._incomplete_revision_events:
             raw_events = list(self._incomplete_revision_events.values())
-            self.ready_revisions.append(WatchedRevision(self._partial_revision, raw_events, 0))
+            self.ready_revisions.append(WatchedRevision(self._partial_revision, raw_events, self.received_bytes))
             self._incomplete_revision_events = {}
 
     def _advance_past_revision(self, revision: int) -> None:

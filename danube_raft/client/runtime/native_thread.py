@@ -1,4 +1,4 @@
-"""The background thread under gevent: a thread of the operating system, even if `threading` creates greenlets.
+"""The thread of an event loop under gevent: a thread of the operating system, even if `threading` creates greenlets.
 
 asyncio records the running loop per thread, and since Python 3.14 also the running task. If the loop ran in a greenlet,
 it would seem to run in all of them: Django would reject every query, and no second loop could start. A fork would also
@@ -9,13 +9,11 @@ copy it into the child.
     greenlets ◄─── results, through an inbox ──── event loop
     callback greenlet ◄─── through an inbox ───── event loop
 
-If `threading` is not patched, callbacks run in the native thread, as they do without gevent.
-
 Before Python 3.14, an exiting interpreter ends the remaining threads by unwinding their stacks. If a thread is in its
 hub, greenlet's destructors then run without the GIL and crash the process. The thread is therefore parked before that.
 
 The threads share no queue, event or socket of gevent, because each belongs to one hub. This module needs gevent, so
-`background.py` imports it on demand.
+`loop_thread.py` imports it on demand.
 """
 
 from __future__ import annotations
@@ -30,13 +28,10 @@ from contextlib import suppress
 from typing import Any, TypeVar, TypeVarTuple
 from weakref import WeakKeyDictionary
 
-import gevent
 from gevent import monkey
 from gevent.selectors import GeventSelector
 
-from danube_raft.client.core.callback import CallbackTimer
 from danube_raft.client.runtime.executor import run_blocking
-from danube_raft.client.runtime.greenlet_callbacks import GreenletCallbacks
 from danube_raft.client.runtime.poller import Inbox, new_native_inbox
 from danube_raft.greenlets import destroy_hub
 
@@ -70,14 +65,11 @@ class _NativeThreadLoop(asyncio.SelectorEventLoop):
         async with self._permits_by_pool.setdefault(pool, asyncio.Semaphore(worker_count)):
             return await run_blocking(self, function, *args)
 
-    def _check_thread(self) -> None:
-        """Skip this check of the debug mode, because a callback may use the paused loop from another thread."""
-
 
 class NativeThread:
-    """See `background.LoopThread`. Without `callbacks`, they run in a greenlet of the application."""
+    """See `loop_thread.LoopThread`."""
 
-    def __init__(self, run_loop: Callable[[asyncio.AbstractEventLoop], None], callbacks: CallbackTimer | None) -> None:
+    def __init__(self, run_loop: Callable[[asyncio.AbstractEventLoop], None]) -> None:
         self._thread_id: int | None = None
         """The ID of the thread, while it runs."""
         self._pid = os.getpid()
@@ -89,18 +81,15 @@ class NativeThread:
         if isinstance(outcome, Exception):
             raise outcome
         self.loop: asyncio.AbstractEventLoop = outcome
-        self.callbacks = callbacks or GreenletCallbacks()
 
     def is_alive(self) -> bool:
-        """Whether the thread runs, or has left callbacks to run."""
-        return self._thread_id is not None or self.callbacks.has_pending_calls
+        """Whether the thread runs."""
+        return self._thread_id is not None
 
     @property
     def is_current(self) -> bool:
-        """Whether the caller is the thread or one of its callbacks."""
-        if _get_native_thread_id() == self._thread_id:
-            return True
-        return isinstance(self.callbacks, GreenletCallbacks) and gevent.getcurrent() is self.callbacks.greenlet
+        """Whether the caller is the thread."""
+        return bool(_get_native_thread_id() == self._thread_id)
 
     def park(self) -> None:
         """Stop the thread outside its hub, without releasing anything."""
@@ -130,8 +119,6 @@ class NativeThread:
         try:
             run_loop(loop)
         finally:
-            if isinstance(self.callbacks, GreenletCallbacks):
-                self.callbacks.stop()
             destroy_hub()
             self._thread_id = None
             _running_threads.discard(self)

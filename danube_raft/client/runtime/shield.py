@@ -166,14 +166,8 @@ def release_in_thread_after_gc(owner: object, resource: object) -> None:
     ThreadFinalizer(owner, partial(id, resource))
 
 
-def join_thread(thread: threading.Thread) -> None:
-    """Wait until a thread has exited, unless it is the calling thread. An interrupt can corrupt `Thread.join`."""
-    if thread.ident != threading.get_ident():
-        wait_for_exit(thread.is_alive)
-
-
 def wait_for_exit(is_alive: Callable[[], bool]) -> None:
-    """Wait until another thread has exited, if the caller may wait."""
+    """Wait until another thread has exited, if the caller may wait. An interrupt can corrupt `Thread.join`."""
     if can_wait_for_thread():
         run_shielded(_poll_until_exit, is_alive)
 

@@ -47,7 +47,7 @@ def sleep_ms(ms: float) -> None:
 
 
 class Channel:
-    """The connections of one thread, one per endpoint. If `wake_fd` becomes readable, a call is interrupted."""
+    """The connections of one thread, one per endpoint. If `wake_fd` becomes readable, `exchange` returns."""
 
     def __init__(self, connector: Connector, wake_fd: int | None = None) -> None:
         self.lock = ClaimLock()
@@ -257,9 +257,6 @@ class Channel:
             # Without sockets, the poller would return at once.
             time.sleep(remaining_ms / 1000)
         ready_sockets = dict(poller.poll(remaining_ms))
-        if self._wake_fd in ready_sockets:
-            raise call.classify_local_error(Rejected("the request was interrupted"))
-
         for link in list(self._links.values()):
             # Replies that arrived before the connection was lost still count.
             if link.socket in ready_sockets or link.monitor in ready_sockets:

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
-from weakref import ref
 
 from danube_raft.client.record import PutResult
 from danube_raft.client.runtime.with_block import guarded_exit
@@ -127,7 +126,6 @@ class Lock(Lease):
             store,
             lambda background: background.lock(name, ttl_ms=ttl_ms, wait_ms=wait_ms, value=value, lease=async_lease),
         )
-        self._store_ref = ref(store)
 
     def proclaim(self, value: Any) -> PutResult:
         """Replace the value of the lock's key, which `leader` and `observe` report, if the lock is still held.
@@ -137,9 +135,6 @@ class Lock(Lease):
         """
         lock = self._async_resource
         request = lock._build_proclamation(value)  # noqa: SLF001 -- internal to the client
-        # A callback cannot wait for the background thread, so the client sends the request, unless it was dropped.
-        if (store := self._store_ref()) is not None:
-            return store._send(request, cluster_id=lock._cluster_id)  # noqa: SLF001
         return self._background_thread.run(partial(lock._send, request))  # noqa: SLF001
 
     @property

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from types import CoroutineType, TracebackType
-from typing import TYPE_CHECKING, Self, cast
+from typing import TYPE_CHECKING, Self
 
 from danube_raft.client.runtime.shield import (
     ThreadFinalizer,
@@ -17,13 +17,13 @@ from danube_raft.client.runtime.shield import (
 )
 from danube_raft.client.runtime.with_block import enter_block, guarded_exit
 from danube_raft.client.state import Listener, State
+from danube_raft.client.sync.background_start import get_background_thread
 from danube_raft.client.sync.requests import StoreBase
 from danube_raft.errors import DanubeRaftError, Rejected
 
 if TYPE_CHECKING:
     from danube_raft.client.aio.managed import AsyncManagedResource
     from danube_raft.client.aio.store import AsyncMetadataStore
-    from danube_raft.client.sync.background import BackgroundThread
 
 
 class ManagedResource:
@@ -35,6 +35,7 @@ class ManagedResource:
 
     _is_contended = False
     """Whether `open` may have to wait for another holder."""
+    _has_callbacks = False
 
     def __init__(
         self,
@@ -45,7 +46,7 @@ class ManagedResource:
         if sys.is_finalizing():
             raise Rejected("the Python interpreter is shutting down")
         store._pool.check_usable()  # noqa: SLF001 -- internal to the client
-        self._background_thread = _get_background_thread(store)
+        self._background_thread = get_background_thread(store._pool)  # noqa: SLF001
         async_store = self._background_thread.store.with_options(
             codec=store._codec,  # noqa: SLF001 -- internal to the client
             timeout_ms=store._timeout_ms,  # noqa: SLF001
@@ -65,10 +66,11 @@ class ManagedResource:
         """Register a callback that receives each new `State` shortly after the state changes.
 
         If the object is open and not `CONNECTED`, the listener is also called with the current state. It may be
-        `async def`. It must not block, because that delays all background work, including lease renewals.
+        `async def`. With the asyncio client it must not block, because it runs in the event loop.
         """
         self._background_thread.owner.check_process()
         run_shielded(self._async_resource.add_listener, listener)
+        self._has_callbacks = True
         self._cancel_finalizer()
 
     def open(self) -> Self:
@@ -81,6 +83,7 @@ class ManagedResource:
             InvalidArgument: An ordinary key blocks a lock, such as `/orders/1001` for the name `/orders`.
             Rejected: The object has been opened before, or another thread is opening it.
         """
+        self._check_can_open()
         attempt = _OpenAttempt(self._async_resource)
         abandon = partial(self._background_thread.run_cleanup, attempt.abandon, should_wait=False)
         with_block = enter_block(self, abandon)
@@ -103,9 +106,10 @@ class ManagedResource:
 
     def close(self) -> None:
         """Close the object and stop its background work."""
-        run_with_cleanup_on_error(
-            partial(self._background_thread.run_cleanup, self._async_resource.aclose), self._schedule_close
-        )
+        # The close waits for the object's callbacks, which could be queued behind the caller.
+        should_wait = not (self._background_thread.callbacks.is_current and self._has_callbacks)
+        close = partial(self._background_thread.run_cleanup, self._async_resource.aclose, should_wait)
+        run_with_cleanup_on_error(close, self._schedule_close)
         self._cancel_finalizer()
 
     def __enter__(self) -> Self:
@@ -117,6 +121,9 @@ class ManagedResource:
     ) -> None:
         self._async_resource._stop_callbacks_on_error(exc_type)  # noqa: SLF001 -- internal to the client
         self.close()
+
+    def _check_can_open(self) -> None:
+        """Raise Rejected if the caller would deadlock."""
 
     def _cancel_finalizer(self) -> None:
         if self._finalizer is not None:
@@ -150,21 +157,6 @@ class _OpenAttempt:
 
 
 def finish_callback(store: StoreBase, result: object) -> None:
-    """If a request's callback has returned a coroutine, run it in the background thread and wait for it."""
+    """If a request's callback has returned a coroutine, run it with the other async callbacks and wait for it."""
     if isinstance(result, CoroutineType):
-        _get_background_thread(store).run(lambda: result)
-
-
-def _get_background_thread(store: StoreBase) -> BackgroundThread:
-    """Return the background thread of a client, starting it if necessary."""
-    background_thread = store._pool.background  # noqa: SLF001 -- internal to the client
-    if background_thread is None:
-        return run_shielded(_start_background_thread, store)
-    return cast("BackgroundThread", background_thread)
-
-
-def _start_background_thread(store: StoreBase) -> BackgroundThread:
-    # The import is shielded too, because asyncio cannot be imported again after an interrupt.
-    from danube_raft.client.sync.background import BackgroundThread  # noqa: PLC0415 -- most clients need no event loop
-
-    return BackgroundThread.get_or_start(store)
+        get_background_thread(store._pool).run_callback_coroutine(result)  # noqa: SLF001 -- internal to the client

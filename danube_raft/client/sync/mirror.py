@@ -11,7 +11,7 @@ from danube_raft.client.record import Event
 from danube_raft.client.runtime.shield import release_in_thread_after_gc
 from danube_raft.client.sync.managed import ManagedResource
 from danube_raft.client.sync.requests import StoreBase
-from danube_raft.errors import Timeout
+from danube_raft.errors import Rejected
 
 if TYPE_CHECKING:
     from danube_raft.client.aio.mirror import AsyncMirror
@@ -57,6 +57,15 @@ class Mirror(ManagedResource, MirrorMapping):
         )
         release_in_thread_after_gc(self, self._async_resource)
         MirrorMapping.__init__(self, self._async_resource.contents)
+        self._has_on_change = on_change is not None
+        self._has_callbacks = self._has_on_change
+
+    def _check_can_open(self) -> None:
+        if self._has_on_change and self._background_thread.callbacks.is_current:
+            raise Rejected(
+                "a callback cannot open a mirror with on_change, whose first call would wait for that callback: "
+                "open it in another thread"
+            )
 
     def wait(self, revision: int, timeout_ms: int = 5_000) -> None:
         """Wait until the mirror has reached `revision`, for example to read your own write.
@@ -65,10 +74,8 @@ class Mirror(ManagedResource, MirrorMapping):
             Timeout: The revision was not reached within `timeout_ms` milliseconds.
         """
         self._contents.raise_if_failed()
-        # Under gevent, the contents can be ahead of `on_change`.
-        if self._contents.revision < revision or self._background_thread.has_pending_callbacks:
-            try:
-                self._background_thread.run(partial(self._async_resource.wait, revision, timeout_ms), timeout_ms)
-            except Timeout:
-                if self._contents.revision < revision:
-                    raise
+        # A caller expects `on_change` to have seen what the mirror shows, unless it is a callback itself.
+        has_calls = self._has_on_change and not self._background_thread.callbacks.is_current
+        if has_calls or self._contents.revision < revision:
+            wait = self._async_resource._wait_with_calls if has_calls else self._async_resource.wait  # noqa: SLF001
+            self._background_thread.run(partial(wait, revision, timeout_ms))

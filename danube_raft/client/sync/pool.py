@@ -18,6 +18,7 @@ from types import TracebackType
 from typing import Protocol
 
 from danube_raft.client.core.call import SERIAL_WINDOW_FULL_MESSAGE, Call
+from danube_raft.client.core.callback_gate import CallbackGate
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import Connector, ForkGuard, now_ms, open_context
@@ -58,7 +59,7 @@ class Background(Closeable, Protocol):
     """The background thread."""
 
     def finish_callbacks(self) -> None:
-        """Wait for the async callbacks, which may still send requests."""
+        """Wait for the callbacks, which may still send requests."""
 
 
 class Pool:
@@ -67,8 +68,10 @@ class Pool:
     preparing_write_count = 0
     """See `prepare_write`."""
 
-    def __init__(self, keyring: Keyring) -> None:
+    def __init__(self, keyring: Keyring, endpoints: Endpoints) -> None:
         self.keyring = keyring
+        self.endpoints = endpoints
+        self.callback_gate = CallbackGate()
         self.context = open_context()
         self.session = ClientSession()
         self.owner = ForkGuard(self)
@@ -81,8 +84,8 @@ class Pool:
         """Held while the background thread starts, the shared channel opens or the context closes. Only shielded code
         may take it."""
         self._discovery_lock = ClaimLock()
-        self._open_handles: dict[Closeable, bool] = {}
-        """The client's open watches and handles, and whether each uses the context."""
+        self._open_handles: dict[Closeable, None] = {}
+        """The client's open watches and handles."""
 
         self._channels: list[Channel] = []
         self._idle_channels: dict[Channel, None] = {}
@@ -117,14 +120,10 @@ class Pool:
         # In a child process, this only marks the context as closed.
         inherited_context.term()
 
-    def new_connector(self) -> Connector:
-        """Return a connector for one channel or watch."""
+    def _new_channel_connector(self) -> Connector:
         # Until now, the context may have had no sockets, and such a context is freed with the pool.
         self._finalizer.register(self, self.owner, self.context)
-        return Connector(self.context, self.keyring)
-
-    def _new_channel_connector(self) -> Connector:
-        connector = self.new_connector()
+        connector = Connector(self.context, self.keyring)
         self._finalizer.connectors.append(connector)
         return connector
 
@@ -268,12 +267,9 @@ class Pool:
                 self._shared_channel = SharedChannel(self._new_channel_connector())
         return self._shared_channel
 
-    def register(self, handle: Closeable, uses_context: bool = False) -> None:
-        """Record a watch or handle, so that the store closes it.
-
-        With `uses_context`, the context stays open until `unregister`.
-        """
-        self._open_handles[handle] = uses_context
+    def register(self, handle: Closeable) -> None:
+        """Record a watch or handle, so that the store closes it."""
+        self._open_handles[handle] = None
         if self.owner.closed:
             # Another thread is closing the client, and may have missed this object.
             handle.close()
@@ -281,8 +277,6 @@ class Pool:
     def unregister(self, handle: Closeable) -> None:
         """Forget a watch or handle, which is closed."""
         self._open_handles.pop(handle, None)
-        if self.owner.closed:
-            self._close_if_unused()
 
     def close(self) -> None:
         """Reject new requests, and close all watches and handles. The last request in flight closes the context.
@@ -306,7 +300,7 @@ class Pool:
 
     def _close_if_unused(self) -> None:
         self._request_permits.prune()
-        if not self._request_permits.claims and not any(self._open_handles.copy().values()):
+        if not self._request_permits.claims:
             run_shielded(self._close_zmq_context)
 
     def _close_zmq_context(self) -> None:

@@ -1,6 +1,6 @@
 """Closes the connections of a synchronous client that the application has dropped without `close`.
 
-Whatever can use these connections refers to the pool: the client, a request in flight, a watch. Mirrors, leases and
+Whatever can use these connections refers to the pool: the client, or a request in flight. Watches, mirrors, leases and
 locks have other connections (`background.py`). The connections therefore close when the pool is freed.
 
 - The garbage collector calls the callbacks of weak references before the `__del__` methods of the same garbage, which

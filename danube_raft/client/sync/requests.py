@@ -15,15 +15,13 @@ from typing import Any, Self, TypeVar
 
 from danube_raft.client.core import cluster, operation
 from danube_raft.client.core.call import MAX_TIMEOUT_MS, TIMEOUT_MS, Call
-from danube_raft.client.core.callback_gate import CallbackGate
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
-from danube_raft.client.core.link import Connect, now_ms
+from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.mirror_state import memory_limit_error
 from danube_raft.client.core.operation import Request, ResultPage
 from danube_raft.client.core.update import UpdateQueue
-from danube_raft.client.core.watch_connection import WatchConnection
-from danube_raft.client.core.watch_protocol import WatchOptions, WatchProtocol
+from danube_raft.client.core.watch_protocol import WatchOptions, WatchPosition
 from danube_raft.client.record import (
     Listing,
     QueuePosition,
@@ -81,9 +79,8 @@ class StoreBase:
     ) -> None:
         self._set_options(codec, raw, timeout_ms, consistency)
         self._endpoints = Endpoints.parse(endpoints)
-        self._pool = Pool(Keyring(key, key_file))
-        self._callback_gate = CallbackGate()
         self._update_queues: dict[str | bytes, UpdateQueue] = {}
+        self._pool = Pool(Keyring(key, key_file), self._endpoints)
         self._original: Self | None = None
         """In a result of `with_options`, keeps the first client alive, whose end would stop the background thread."""
 
@@ -138,12 +135,12 @@ class StoreBase:
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if exc_type is not None:
-            self._callback_gate.close(exc_type)
+            self._pool.callback_gate.close(exc_type)
         try:
             self.close()
         except BaseException as interruption:
             # An interrupt or a cancellation has ended the wait for the callbacks.
-            self._callback_gate.close(type(interruption))
+            self._pool.callback_gate.close(type(interruption))
             raise
 
     def _call(
@@ -396,25 +393,16 @@ class StoreBase:
     def _open_watch(self, options: WatchOptions, from_revision: int | None, cluster_id: int) -> Watch:
         """Open a watch. `cluster_id` is the cluster that the revision belongs to, or 0 for the current cluster."""
 
-        def open_connection(connect: Connect, start_revision: int | None) -> WatchConnection:
-            watch_cluster_id = cluster_id
-            if start_revision is None:
+        def find_start() -> WatchPosition:
+            if from_revision is None:
                 # Fix the start revision, or a disconnect before the first event could skip events.
                 call = self._call(operation.empty_read(), options.consistency)
-                start_revision = call.revision + 1
-                watch_cluster_id = call.cluster_id
-            elif not self._endpoints.is_cluster_selected:
+                return WatchPosition(call.revision + 1, call.cluster_id)
+            if not self._endpoints.is_cluster_selected:
                 self._discover_cluster(now_ms(), now_ms() + self._timeout_ms)
+            return WatchPosition(from_revision, cluster_id or self._pool.session.cluster_id)
 
-            session = self._pool.session
-            watch_cluster_id = watch_cluster_id or session.cluster_id
-            endpoint_count = len(self._endpoints.addresses)
-            protocol = WatchProtocol(
-                session, self._codec, options, start_revision, watch_cluster_id, now_ms(), endpoint_count
-            )
-            return WatchConnection(connect, protocol, self._endpoints)
-
-        return Watch(self._pool, open_connection, from_revision)
+        return Watch(self._pool, self._codec, options, find_start, from_revision)
 
     def list_and_watch(
         self,

@@ -422,7 +422,7 @@ async def test_watch_closed_while_starting_never_subscribes(node):
         await asyncio.to_thread(node.release)
         assert await asyncio.wait_for(task, LIMIT_S) == []
         await asyncio.wait_for(close_task, LIMIT_S)
-        assert watch._connection is None
+        assert watch._stream is None
     assert not node.requests_for("watch")
 
 

@@ -11,7 +11,6 @@ from danube_raft.client.core.call import TIMEOUT_MS, Call
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.pacing import ANNOUNCEMENT_LIFETIME_MS, Pacing
 from danube_raft.client.core.session import ClientSession
-from danube_raft.client.core.watch_group import WatchGroup
 
 
 class RefusedClient:
@@ -124,11 +123,11 @@ def test_shorter_interval_applies_once_the_longer_one_has_expired():
 def test_discovery_is_rare_only_while_preferred_node_sends_heartbeats(interval_ms, seed):
     """Discovery is how a client that sends only session reads leaves a partitioned node."""
     endpoints, partitioned_at, discoveries = Endpoints.parse("a:1,b:2"), Random(seed).randrange(600_000, 900_000), []
-    endpoints.watch_groups = {address: WatchGroup(endpoints.pacing, 0) for address in endpoints.addresses}
+    endpoints.up_to_date_at_by_address = dict.fromkeys(endpoints.addresses, 0)
     for now in range(0, partitioned_at + 60_000, 100):
         if now % interval_ms == 0:
             endpoints.pacing.record_interval(interval_ms, now)
-            endpoints.postpone_discovery(endpoints.watch_groups["a:1" if now < partitioned_at else "b:2"], now)
+            endpoints.record_up_to_date("a:1" if now < partitioned_at else "b:2", now)
         if endpoints.is_discovery_due(now):
             discoveries.append(now)
     assert {end - start for start, end in pairwise(discoveries) if end < partitioned_at} == {

@@ -11,7 +11,6 @@ from danube_raft.client.core.watch_protocol import (
     WatchOptions,
     WatchProtocol,
 )
-from danube_raft.client.value import JSON
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
 from danube_raft.wire.limits import WATCH_CREDIT_BYTES
@@ -23,7 +22,7 @@ class WatchDriver:
 
     def __init__(self, from_revision=5, cluster_id=9):
         self.session = ClientSession()
-        self.protocol = WatchProtocol(self.session, JSON, WatchOptions(("/a",)), from_revision, cluster_id, 0.0)
+        self.protocol = WatchProtocol(self.session, WatchOptions(("/a",)), from_revision, cluster_id, 0.0)
         self.cluster_id = cluster_id or 9
         self.now = 0.0
         self.watch_id = 0
@@ -44,9 +43,9 @@ class WatchDriver:
         return requests
 
     def frame(self, *result, size=100, status=0, request_id=None):
-        """Deliver a reply, and return the bytes of its body that are not yet counted as credit."""
+        """Deliver a reply."""
         header = (wire.VERSION, request_id or self.watch_id, status, self.cluster_id, 1, 1, 99)
-        return self.protocol.receive((*header, *result), size, self.now)
+        self.protocol.receive((*header, *result), size, self.now)
 
     def events(self, *events, last, more=False, size=100):
         """Deliver a frame of events."""
@@ -56,7 +55,7 @@ class WatchDriver:
         """Consume all complete revisions, and return each with its keys."""
         revisions = []
         while self.protocol.ready_revisions:
-            changes = self.protocol.pop_revision()
+            changes = self.protocol.ready_revisions.popleft()
             revisions.append((changes.revision, [record[0] for _, record, *_ in changes.raw_events]))
         return revisions
 
@@ -162,17 +161,25 @@ def test_incomplete_revision_refills_flow_control_window_immediately():
     assert driver.record_requests(driver.protocol.due_requests(driver.now))[0][wire.ARGS + 1] == WATCH_CREDIT_BYTES
 
 
-def test_flow_control_counts_whole_frame_that_mixes_replies_and_events():
-    """The first events of a watch follow its progress mark. If their credit were lost, the watch would stall."""
+def test_frames_that_end_inside_revisions_return_no_credit_to_idle_reader():
     driver = WatchDriver()
-    size = driver.frame(wire.FRAME_PROGRESS, 4, size=WATCH_CREDIT_BYTES)
-    size = driver.frame(0, size=size, request_id=driver.requests[-1][wire.REQUEST_ID])
-    assert size == WATCH_CREDIT_BYTES
-    events = (put_event("/a/0", b"0", 5),)
-    assert driver.frame(wire.FRAME_EVENTS, events, 5, False, size=size) == 0
-    assert driver.pop_revisions() == [(5, ["/a/0"])]
+    for revision in (6, 7):
+        events = put_event("/a/1", b"1", revision - 1), put_event("/a/0", b"0", revision)
+        driver.events(*events, last=revision, more=True, size=WATCH_CREDIT_BYTES // 2)
+    assert driver.protocol.due_requests(driver.now) is None
+    assert [revision for revision, _ in driver.pop_revisions()] == [5, 6]
     (credit,) = driver.record_requests(driver.protocol.due_requests(driver.now))
     assert credit[wire.ARGS :] == (driver.watch_id, WATCH_CREDIT_BYTES)
+
+
+def test_unread_revisions_keep_their_credit_in_next_subscription():
+    driver = WatchDriver()
+    driver.events(put_event("/a/0", b"0", 5), last=5, size=WATCH_CREDIT_BYTES - 7)
+    driver.protocol.on_disconnect(driver.now)
+    assert driver.subscribe()[wire.ARGS + 2] == 7
+    driver.pop_revisions()
+    (credit,) = driver.record_requests(driver.protocol.due_requests(driver.now))
+    assert credit[wire.ARGS :] == (driver.watch_id, WATCH_CREDIT_BYTES - 7)
 
 
 def test_watch_times_out_if_periodic_progress_request_is_unanswered():

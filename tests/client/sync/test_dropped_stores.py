@@ -149,7 +149,7 @@ def take_user(store, kind, name):
         case "election":
             return store.election(name).leader, True
         case "leadership":
-            return partial(store.leadership().wait, 0), True
+            return partial(store.leadership().wait, 0), False
         case "mirror":
             mirror = store.mirror(name).open()
             return lambda: check_alive(mirror), False

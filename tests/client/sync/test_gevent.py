@@ -107,10 +107,10 @@ CALLBACK_SCRIPT = """
 import gc, logging, os, resource, sys
 import gevent, gevent.event, psutil
 from danube_raft import errors
-from danube_raft.client.runtime import greenlet_callbacks
+from danube_raft.client.aio import mirror as async_mirror
 
 logging.disable()
-greenlet_callbacks.MAX_PENDING_CALLBACKS = 8
+async_mirror.MAX_PENDING_CALLS = 8
 # A busy server has descriptors that `select` rejects.
 if (limit := resource.getrlimit(resource.RLIMIT_NOFILE)[1]) > 2_000:
     resource.setrlimit(resource.RLIMIT_NOFILE, (2_000, limit))
@@ -149,12 +149,12 @@ with store.mirror("/a", on_change=on_change) as mirror:
     for value, finish in (20, lambda: mirror.wait(0)), (21, mirror.close):
         may_continue.clear()
         store.put("/a", value)
-        until(lambda: mirror["/a"].value == value and mirror._background_thread.has_pending_callbacks)
+        until(lambda: mirror["/a"].value == value)
         gevent.spawn_later(0.05, may_continue.set)
         finish()
         print(values[-1])
 
-for first_call in lambda _: 1 / 0, lambda _: store.lease().open():
+for first_call in lambda _: 1 / 0, lambda _: store.mirror("/a", on_change=len).open():
     try:
         store.mirror("/a", on_change=first_call).open()
     except Exception as error:

@@ -211,7 +211,7 @@ def test_interrupted_watch_delivers_each_event_once(real_client, interrupts):
                 assert watch.revision < outcome.revision, interrupt
                 received += watch.changes(TIMEOUT_MS)
             assert [(event.key, event.revision) for event in received] == expected, interrupt
-            assert count_sockets(real_client) == 4, interrupt
+            assert count_sockets(real_client) == 2, interrupt
 
 
 def test_mirror_keeps_updating_after_interrupted_reads(real_client, interrupts):
@@ -256,6 +256,9 @@ def test_interrupted_leadership_handle_leaks_nothing(client, interrupts):
             is_entered = True
             handle.wait(0)
 
+    with client.leadership() as handle:
+        until(lambda: handle.is_leader, "the connection that the handles share")
+    async_pool = client._pool.background._pool
     with assert_no_leaks():
         for interrupt in interrupts:
             is_entered = False
@@ -265,7 +268,7 @@ def test_interrupted_leadership_handle_leaks_nothing(client, interrupts):
                 for error in interrupt.raised:
                     traceback.clear_frames(error.__traceback__)
                     error.__traceback__ = None
-        gc.collect()
+        until(lambda: gc.collect() >= 0 and not async_pool._in_flight_count, "the end of all polls")
 
 
 LOCKS = {

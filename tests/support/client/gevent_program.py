@@ -162,6 +162,9 @@ def count_descriptors():
 
 
 def descriptors():
+    # The client keeps its connection to each address.
+    with store.leadership(named_endpoint) as handle:
+        assert any(handle.is_leader for _ in handle.changes())
     descriptor_count = count_descriptors()
     for _ in range(3):
         host_name()

@@ -1,6 +1,6 @@
 """Reports to idle clients that this node is up to date, at the cost of one ReadIndex round for all of them.
 
-Without heartbeats, each client with a watch sends its own linearizable reads (`client/core/watch_check.py`).
+Without heartbeats, each client with a watch sends its own linearizable reads (`client/aio/watch_check.py`).
 
 - A heartbeat is sent when a round has been confirmed and applied. A node that lags therefore sends none, or late ones.
 - It carries the time from the client's request to the start of the round, so that the client can compute its age

@@ -1,22 +1,25 @@
-"""Watches leave a lagging node. The real connections run in virtual time, against a model of three nodes."""
+"""Watches share connections, and leave a lagging node. The real code runs in virtual time, against model nodes."""
 
 import math
+import operator
 import random
 from collections import deque
+from functools import partial
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 
-from danube_raft.client.core import watch_connection
+from danube_raft.client.aio import timer, watch_check, watch_connection, watch_stream
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.session import ClientSession
-from danube_raft.client.core.watch_protocol import WatchOptions, WatchProtocol
-from danube_raft.client.value import RAW
-from danube_raft.errors import Compacted, ProtocolVersion
+from danube_raft.client.core.watch_protocol import WatchOptions, WatchPosition
+from danube_raft.errors import Compacted, NoLeader, Overloaded, ProtocolVersion
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
 from danube_raft.wire.key_operations import RangeOp
 from danube_raft.wire.watch_operations import HEARTBEAT_INTERVAL_MS, HEARTBEAT_STREAM_MS
+from tests.support.client.fake_node import put_event
 from tests.support.suite.seeds import series
 
 ADDRESSES = A, B, C = "a:1", "b:1", "c:1"
@@ -29,10 +32,14 @@ RELEASE_MS = 15
 class ModelLink:
     """An ordered connection to a node that sends progress marks however much it lags."""
 
+    has_old_key = False
+
     def __init__(self, world, endpoint):
-        self.world, self.endpoint, self.inbox, self.watch_id = world, endpoint, deque(), 0
+        self.world, self.endpoint, self.inbox = world, endpoint, deque()
+        self.watch_ids = []
+        self.is_mute = False
         self._heartbeat_id = self._heartbeats_requested_at = 0
-        self.credit_times = []
+        self.credit_times_by_watch = {}
         world.open_links.add(self)
         world.connect_count += 1
         world.close_times = [closed_at for closed_at in world.close_times if closed_at + RELEASE_MS > world.now]
@@ -44,7 +51,13 @@ class ModelLink:
 
     @property
     def is_connected(self):
-        return not self.is_lost
+        return not self.is_lost and self.world.now >= self.world.connects_at
+
+    def descriptors(self):
+        return (self,)
+
+    def find_new_key(self):
+        return False
 
     def prepare_diagnosis(self):
         return None
@@ -60,13 +73,15 @@ class ModelLink:
         for request in codec.unpack_stream(body):
             world.request_count += 1
             if request[wire.OP] == "watch":
-                self.watch_id = request[wire.REQUEST_ID]
-                world.subscriptions.append(self.endpoint)
-                self._reply(world.transfer_ms, self.watch_id, wire.FRAME_PROGRESS, 1)
+                self._open_watch(request[wire.REQUEST_ID])
             elif request[wire.OP] == "watch_credit":
-                self.credit_times.append(world.now)
+                self.credit_times_by_watch[request[wire.ARGS]].append(world.now)
+            elif request[wire.OP] in ("watch_progress", "watch_cancel") and request[wire.ARGS] not in self.watch_ids:
+                continue
+            elif request[wire.OP] == "watch_cancel":
+                self.watch_ids.remove(request[wire.ARGS])
             elif request[wire.OP] == "watch_progress":
-                self._reply(0, self.watch_id, wire.FRAME_PROGRESS, 1)
+                self._reply(0, request[wire.ARGS], wire.FRAME_PROGRESS, 1)
             elif request[wire.OP] == "watch_heartbeat" and world.has_heartbeats:
                 self._heartbeat_id, self._heartbeats_requested_at = request[wire.REQUEST_ID], world.now
                 if world.interval_ms > HEARTBEAT_INTERVAL_MS:
@@ -84,12 +99,27 @@ class ModelLink:
                     self._reply(lag_ms, request[wire.REQUEST_ID])
         return True
 
+    def _open_watch(self, watch_id):
+        world = self.world
+        world.subscriptions.append(self.endpoint)
+        if world.rejection is not None:
+            self._reply(0, watch_id, "", None, status=world.rejection.code)
+        elif len(self.watch_ids) >= world.max_watch_count:
+            self._reply(0, watch_id, "", None, status=Overloaded.code)
+        else:
+            self.watch_ids.append(watch_id)
+            self.credit_times_by_watch[watch_id] = []
+            self._reply(world.transfer_ms, watch_id, wire.FRAME_PROGRESS, 1)
+
+    def send_event(self, delay_ms, watch_id, revision):
+        self._reply(delay_ms, watch_id, wire.FRAME_EVENTS, (put_event("/a", b"1", revision),), revision, False)
+
     def _reply(self, delay_ms, request_id, *result, status=0):
         reply = (wire.VERSION, request_id, status, self.world.cluster_ids[self.endpoint], 1, 1, 1, *result)
         self.inbox.append((self.world.now + delay_ms, codec.pack(reply)))
 
     def is_ready(self, _flags=0):
-        return bool(self.inbox) and self.inbox[0][0] <= self.world.now
+        return not self.is_mute and bool(self.inbox) and self.inbox[0][0] <= self.world.now
 
     def receive(self):
         return self.inbox.popleft()[1] if self.is_ready() else None
@@ -100,52 +130,140 @@ class ModelLink:
 
 
 class World:
+    """The nodes, and the event loop of the client."""
+
     def __init__(self):
-        self.now = self.check_count = self.transfer_ms = self.compaction_revision = 0
+        self.now = self.check_count = self.transfer_ms = self.compaction_revision = self.connects_at = 0
         self.lag_ms, self.cluster_ids = dict.fromkeys(ADDRESSES, 5), dict.fromkeys(ADDRESSES, CLUSTER_ID)
         self.session, self.endpoints = ClientSession(), Endpoints(ADDRESSES)
-        self.subscriptions, self.open_links, self._wait_by_steps = [], set(), {}
-        self._steps_by_watch, self._woken_steps, self.wake_count = {}, set(), 0
+        self.subscriptions, self.open_links = [], set()
         self.has_heartbeats, self.heartbeat_count = True, 0
         self.interval_ms, self.is_down, self.connect_count, self.request_count = HEARTBEAT_INTERVAL_MS, False, 0, 0
         self.killed_address, self.close_times, self.peak_link_count = None, [], 0
+        self.rejection, self.max_watch_count = None, 1_000
+        self.wake_count = 0
+        self._timers, self._readers = {}, {}
+        self.connections = watch_connection.WatchConnections(
+            self, partial(ModelLink, self), self.session, self.endpoints
+        )
 
     def watch(self, consistency=None, from_revision=2):
         options = WatchOptions(("/",), consistency=consistency)
-        protocol = WatchProtocol(self.session, RAW, options, from_revision, CLUSTER_ID, self.now, len(ADDRESSES))
-        watch = watch_connection.WatchConnection(lambda endpoint: ModelLink(self, endpoint), protocol, self.endpoints)
-        return self.read(watch)
-
-    def read(self, watch):
-        steps = self._steps_by_watch[watch] = watch.next_event()
-        watch.wake = lambda: self._woken_steps.add(steps)
-        self._wait_by_steps[steps] = next(steps)
+        start = WatchPosition(from_revision, CLUSTER_ID)
+        watch = watch_stream.WatchStream(self.connections, options, start, operator.call)
+        watch.advance()
         return watch
 
-    def stop_reading(self, watch):
-        steps = self._steps_by_watch[watch]
-        del self._wait_by_steps[steps]
-        steps.close()
+    def call_later(self, delay_s, function, *arguments):
+        key = object()
+        self._timers[key] = (self.now + round(1_000 * delay_s, 3), partial(function, *arguments))
+        return SimpleNamespace(cancel=partial(self._timers.pop, key, None))
+
+    def call_soon(self, function):
+        self.call_later(0, function)
+
+    def add_reader(self, link, function):
+        self._readers[link] = function
+
+    def remove_reader(self, link):
+        del self._readers[link]
 
     def run(self, duration_ms):
+        self._run_due_calls()
         for _ in range(duration_ms // TICK_MS):
             self.now += TICK_MS
             if self.now % self.interval_ms == 0:
                 for link in self.open_links:
                     link.send_heartbeat()
-            for steps, wait in self._wait_by_steps.items():
-                is_ready = wait.link and (wait.link.is_ready() or wait.link.is_lost)
-                if wait.deadline <= self.now or steps in self._woken_steps or is_ready:
-                    self._woken_steps.discard(steps)
+            for link, function in list(self._readers.items()):
+                if link.is_ready() or link.is_lost or self.now == self.connects_at:
                     self.wake_count += 1
-                    self._wait_by_steps[steps] = next(steps)
+                    function()
+            self._run_due_calls()
+
+    def _run_due_calls(self):
+        for _ in range(10):
+            due_keys = [key for key, (due_at, _) in self._timers.items() if due_at <= self.now]
+            if not due_keys:
+                return
+            for key in due_keys:
+                if (entry := self._timers.pop(key, None)) is not None:
+                    self.wake_count += 1
+                    entry[1]()
+        pytest.fail("the client is in a busy loop")
 
 
 @pytest.fixture
 def world(monkeypatch):
     world = World()
-    monkeypatch.setattr(watch_connection, "now_ms", lambda: world.now)
+    for module in (timer, watch_check, watch_connection, watch_stream):
+        monkeypatch.setattr(module, "now_ms", lambda: world.now)
     return world
+
+
+@pytest.mark.parametrize(("count", "link_count"), [(1, 1), (1_000, 1), (1_001, 2)])
+def test_watches_share_a_connection_that_closes_with_the_last(world, count, link_count):
+    watches = [world.watch() for _ in range(count)]
+    world.run(100)
+    assert all(watch.connected for watch in watches)
+    assert (world.subscriptions, len(world.open_links)) == ([A] * count, link_count)
+    for watch in watches[1:]:
+        watch.close()
+    world.run(TICK_MS)
+    assert [len(link.watch_ids) for link in world.open_links] == [1]
+    watches[0].close()
+    assert not world.open_links
+
+
+def test_all_watches_are_served_if_nodes_allow_few_per_connection(world):
+    world.max_watch_count = 3
+    watches = [world.watch() for _ in range(20)]
+    world.run(4_000)
+    assert all(watch.connected for watch in watches)
+    assert len(world.open_links) == 7
+
+
+def test_watches_replace_a_mute_connection_to_their_only_node(world):
+    world.endpoints.addresses = (A,)
+    watches = []
+    for _ in range(10):
+        watches.append(world.watch())
+        world.run(500)
+    (mute_link,) = world.open_links
+    mute_link.is_mute = True
+    world.run(8_500)
+    (link,) = world.open_links
+    assert len(link.watch_ids) == 10
+    assert all(watch.connected for watch in watches)
+
+
+def test_watch_does_not_time_out_behind_the_events_of_another(world):
+    world.endpoints.addresses = (A,)
+    busy_watch, _ = world.watch(), world.watch()
+    world.run(100)
+    (link,) = world.open_links
+    for revision in range(2, 22):
+        link.send_event(1_000 * revision, link.watch_ids[0], revision)
+    world.run(25_000)
+    assert world.subscriptions == [A, A]
+    assert len(busy_watch.protocol.ready_revisions) == 20
+
+
+def test_rejected_watch_backs_off(world):
+    world.rejection = NoLeader
+    world.watch()
+    world.run(2_000)
+    assert 3 <= len(world.subscriptions) <= 8
+
+
+def test_interrupted_read_does_not_restart_connection_attempt(world):
+    """Otherwise a mirror would stall while an application writes often and waits for each write."""
+    world.connects_at = 100
+    watch = world.watch()
+    for _ in range(15):
+        next(watch.wait_for_revision(list, timeout_ms=None, up_to=9))
+        world.run(TICK_MS)
+    assert (world.connect_count, world.subscriptions) == (1, [A])
 
 
 @pytest.mark.parametrize("lag_ms", [300, math.inf])
@@ -157,8 +275,8 @@ def test_watches_leave_lagging_node_within_a_second(world, onset_ms, count, lag_
     world.run(900)
     assert world.subscriptions == [A] * count + [B] * count
     assert all(watch.connected for watch in watches)
-    assert (len(world.open_links), world.endpoints.preferred_index) == (count, 1)
-    assert world.peak_link_count <= count + 1
+    assert (len(world.open_links), world.endpoints.preferred_index) == (1, 1)
+    assert world.peak_link_count <= 2
 
 
 @pytest.mark.parametrize("seed", series(6, long=300))
@@ -169,30 +287,15 @@ def test_moves_need_few_additional_links(world, seed):
     for _ in range(4):
         world.killed_address, world.lag_ms = None, dict.fromkeys(ADDRESSES, 5)
         world.run(rng.randrange(1_000, 3_000))
-        paused_watches = rng.sample(watches, rng.randrange(len(watches)))
-        for watch in paused_watches:
-            world.stop_reading(watch)
         sick_address = world.subscriptions[-1]
         if rng.random() < 0.3:
             world.killed_address = sick_address
         else:
             world.lag_ms[sick_address] = math.inf
-        world.run(rng.randrange(2_500))
-        for watch in paused_watches:
-            world.read(watch)
         world.run(2_000)
         assert sick_address not in {link.endpoint for link in world.open_links}
         assert all(watch.connected for watch in watches)
-    assert world.peak_link_count <= len(watches) + 3
-
-
-def test_watches_that_are_read_in_turn_keep_few_hedges_open(world):
-    world.lag_ms = dict.fromkeys(ADDRESSES, math.inf)
-    for _ in range(30):
-        watch = world.watch()
-        world.run(800)
-        world.stop_reading(watch)
-    assert world.peak_link_count <= 30 + 8
+    assert world.peak_link_count <= 3
 
 
 def test_regular_but_old_heartbeats_replace_no_check(world):
@@ -214,14 +317,13 @@ def test_heartbeats_replace_checks(world, count):
     assert world.heartbeat_count <= 60_000 / HEARTBEAT_INTERVAL_MS
 
 
-def test_heartbeats_resume_after_their_watch_is_closed(world):
+def test_heartbeats_outlast_the_first_watch(world):
     watch = world.watch()
     world.run(1_000)
     world.watch()
-    world.stop_reading(watch)
-    watch.release()
+    watch.close()
     world.run(5_000)
-    assert world.check_count == 2
+    assert world.check_count == 1
 
 
 @pytest.mark.parametrize("count", [1, 200])
@@ -231,20 +333,9 @@ def test_idle_cost_is_independent_of_watch_count(world, count):
         world.watch()
     world.run(100)
     world.wake_count = 0
-    world.run(4_000)
-    assert world.check_count == 8
+    world.run(2_800)
+    assert world.check_count == 5
     assert world.wake_count <= 5 * world.check_count
-
-
-@pytest.mark.parametrize("reader_index", range(5))
-def test_any_last_reader_takes_over_the_checks(world, reader_index):
-    watches = [world.watch() for _ in range(5)]
-    world.run(1_200)
-    for watch in watches[:reader_index] + watches[reader_index + 1 :]:
-        world.stop_reading(watch)
-    world.lag_ms[A] = math.inf
-    world.run(900)
-    assert world.subscriptions == [A] * 5 + [B]
 
 
 @pytest.mark.parametrize(("index", "latency_ms", "check_count"), [(0, 5, 0), (0, 900, 6), (1, 5, 6)])
@@ -274,7 +365,7 @@ def test_watch_stays_if_no_node_is_faster(world, lag_ms):
     assert world.subscriptions == [A] * 20
     assert world.check_count <= 3 * 20, "a check, its retry and its hedge, twice a second"
     for watch in watches:
-        watch.release()
+        watch.close()
     assert not world.open_links
 
 
@@ -324,7 +415,7 @@ def test_fleet_client_spares_busy_node_and_leaves_sick_one(world):
     world.run(6_000)
     world.lag_ms[A], world.request_count = 2_000, 0
     world.run(100_000)
-    assert (world.request_count <= 22, world.connect_count) == (True, 2)
+    assert (world.request_count <= 22, world.connect_count) == (True, 1)
     world.lag_ms[A] = math.inf
     world.run(16_000)
     assert world.subscriptions == [A, A, B, B]
@@ -353,5 +444,6 @@ def test_idle_watches_only_keep_themselves_alive_while_heartbeats_arrive(world, 
     world.run(300_000)
     assert world.subscriptions == [A, A]
     assert (world.request_count <= 5 * 14) == has_heartbeats
-    for link in world.open_links:
-        assert max(end - start for start, end in pairwise([0, *link.credit_times, world.now])) <= max_gap_ms
+    (link,) = world.open_links
+    for credit_times in link.credit_times_by_watch.values():
+        assert max(end - start for start, end in pairwise([0, *credit_times, world.now])) <= max_gap_ms
