@@ -28,6 +28,7 @@ from uuid import uuid4
 
 from danube_raft import Event, Record
 from danube_raft.recipes.arguments import build_prefix
+from danube_raft.recipes.events import apply_events
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,11 +83,7 @@ class QueueState:
 
     def apply_events(self, events: list[Event]) -> None:
         """Update a copy that has all tasks."""
-        for event in events:
-            if event.kind == "put":
-                self._record_by_key[event.key] = event.record
-            else:
-                del self._record_by_key[event.key]
+        apply_events(events, self._record_by_key)
 
     def has_key(self, key: str) -> bool:
         """Whether the copy has this key."""

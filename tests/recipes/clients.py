@@ -6,7 +6,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from types import SimpleNamespace
 
-from danube_raft import recipes
+from danube_raft import AsyncWatch, Watch, errors, recipes
 from tests.support.client.blocking_store import BlockingWrapper
 
 LIMIT_S = 20
@@ -75,6 +75,44 @@ class BlockingRecipe(BlockingWrapper):
 
         with ThreadPoolExecutor(2) as pool:
             self._thread.run(self._inner.work(call_handler, **options))
+
+
+def intercept_txns(before, after=lambda: None):
+    """Return the mixins for `connect` that call these functions around each transaction."""
+
+    class SyncMixin:
+        def txn(self, txn):
+            before()
+            outcome = super().txn(txn)
+            after()
+            return outcome
+
+    class AsyncMixin:
+        async def txn(self, txn):
+            before()
+            outcome = await super().txn(txn)
+            after()
+            return outcome
+
+    return {"threads": SyncMixin, "tasks": AsyncMixin}
+
+
+def inject_compaction(monkeypatch):
+    """Make the next read of a watch raise Compacted. Returns an event that is set at that time."""
+    compacted = threading.Event()
+
+    def fail_once(changes):
+        def read(watch, **options):
+            if compacted.is_set():
+                return changes(watch, **options)
+            compacted.set()
+            raise errors.Compacted("injected")
+
+        return read
+
+    for watch_class in (Watch, AsyncWatch):
+        monkeypatch.setattr(watch_class, "changes", fail_once(watch_class.changes))
+    return compacted
 
 
 def start_holder(store, pool, block):

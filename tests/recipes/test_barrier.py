@@ -8,8 +8,7 @@ import pytest
 
 from danube_raft import errors
 from danube_raft.recipes import Barrier
-from danube_raft.recipes.sync.roster import Roster
-from tests.recipes.clients import EXPIRY_MARGIN_S, LIMIT_S, NAME, SHORT_TTL_MS
+from tests.recipes.clients import EXPIRY_MARGIN_S, LIMIT_S, NAME, SHORT_TTL_MS, intercept_txns
 from tests.support.nodes.real_node import until
 from tests.support.suite.seeds import series
 
@@ -57,19 +56,14 @@ def test_barrier_releases_all_or_none_while_participants_give_up(danube_store, c
     assert danube_store.keys(NAME) == []
 
 
-def test_participant_that_is_released_at_its_deadline_passes(danube_store, start, monkeypatch):
-    barrier = Barrier(danube_store, NAME, 2)
-    wait_until = Roster.wait_until
+def test_participant_that_is_released_at_its_deadline_passes(danube_store, connect, start):
     others = []
 
-    def let_other_arrive_at_deadline(*arguments):
-        entries = wait_until(*arguments)
-        if entries is None and not others:
-            others.append(start(barrier.participant()))
-            assert others[0].entered.wait(LIMIT_S)
-        return entries
+    def let_other_arrive_before_withdrawal():
+        others.append(start(Barrier(danube_store, NAME, 2).participant()))
+        assert others[0].entered.wait(LIMIT_S)
 
-    monkeypatch.setattr(Roster, "wait_until", let_other_arrive_at_deadline)
+    barrier = connect(intercept_txns(let_other_arrive_before_withdrawal)).create("Barrier", NAME, 2)
     with barrier.participant(wait_ms=0):
         others[0].leave.set()
         until(lambda: danube_store.count(NAME) == 1, "the other participant to finish")

@@ -9,7 +9,7 @@ import pytest
 
 from danube_raft import AsyncMetadataStore, Key, State, errors, when
 from danube_raft.recipes import AsyncSemaphore, AsyncTaskQueue, Barrier, ReadWriteLock, Semaphore, TaskQueue
-from tests.recipes.clients import EXPIRY_MARGIN_S, LIMIT_S, NAME, SHORT_TTL_MS
+from tests.recipes.clients import EXPIRY_MARGIN_S, LIMIT_S, NAME, SHORT_TTL_MS, inject_compaction
 from tests.support.nodes.real_node import until
 from tests.support.suite.seeds import series
 
@@ -165,6 +165,13 @@ def test_slots_share_a_lease_that_outlives_them(danube_store):
             with pytest.raises(errors.Timeout), semaphore.slot(lease=lease, wait_ms=0):
                 pytest.fail("the block has started")
         assert danube_store.lease_keys(lease) == []
+
+
+def test_waiter_keeps_its_position_after_a_compaction(client, start, monkeypatch):
+    compacted = inject_compaction(monkeypatch)
+    holders = [start(create_block(client, "slot")) for _ in range(3)]
+    assert compacted.wait(LIMIT_S)
+    assert_holders_in_turn(holders, [0], [1], [2])
 
 
 def test_waiter_fails_when_its_lease_is_revoked(danube_store, client, start):

@@ -14,7 +14,7 @@ from danube_raft.recipes.aio import task_queue as async_task_queue
 from danube_raft.recipes.aio import worker as async_worker
 from danube_raft.recipes.sync import task_queue, worker
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
-from tests.recipes.clients import LIMIT_S, NAME, SHORT_TTL_MS
+from tests.recipes.clients import LIMIT_S, NAME, SHORT_TTL_MS, inject_compaction, intercept_txns
 from tests.support.nodes.real_node import until
 from tests.support.suite.seeds import series
 
@@ -49,26 +49,6 @@ def run_workers(pool, queue, handler, count=1, **options):
 def drain(pool, queue, handler, count=1, **options):
     with run_workers(pool, queue, handler, count, **options):
         until(lambda: queue.count() == 0, "an empty queue")
-
-
-def intercept_txns(before, after=lambda: None):
-    """Return the mixins for `connect` that call these functions around each transaction."""
-
-    class SyncMixin:
-        def txn(self, txn):
-            before()
-            outcome = super().txn(txn)
-            after()
-            return outcome
-
-    class AsyncMixin:
-        async def txn(self, txn):
-            before()
-            outcome = await super().txn(txn)
-            after()
-            return outcome
-
-    return {"threads": SyncMixin, "tasks": AsyncMixin}
 
 
 def fail(task):
@@ -176,6 +156,39 @@ def test_task_of_crashed_worker_moves_to_another_worker(danube_store, connect, q
     assert "closed" in str(crashed.exception(LIMIT_S))
 
 
+def test_idle_worker_outlasts_a_compaction_and_the_loss_of_its_lease(danube_store, queue, pool, monkeypatch):
+    compacted = inject_compaction(monkeypatch)
+    seen = []
+    with run_workers(pool, queue, lambda task: seen.append(task.attempt)):
+        assert compacted.wait(LIMIT_S)
+        (idle,) = danube_store.get_prefix(IDLE_PREFIX)
+        danube_store.lease_revoke(idle.lease)
+        queue.put("task")
+        until(lambda: queue.count() == 0, "an empty queue")
+    assert seen == [1]
+
+
+def test_worker_with_an_outdated_state_cannot_claim_a_running_task(danube_store, connect, queue, pool):
+    def let_other_worker_claim_first():
+        sent.append("txn")
+        if len(sent) == 2:
+            danube_store.delete_prefix(IDLE_PREFIX)
+            others.append(pool.submit(TaskQueue(danube_store, NAME).work, hang, stop=resume.is_set))
+            until(lambda: attempts, "the first attempt")
+
+    def hang(task):
+        attempts.append(task.attempt)
+        assert resume.wait(LIMIT_S)
+
+    sent, attempts, others, resume = [], [], [], threading.Event()
+    queue.put("task")
+    slow_queue = connect(intercept_txns(let_other_worker_claim_first)).create("TaskQueue", NAME)
+    slow_queue.work(lambda task: attempts.append(task.attempt), stop=lambda: len(sent) > 2)
+    resume.set()
+    others[0].result(LIMIT_S)
+    assert (attempts, queue.count()) == ([1], 0)
+
+
 def test_complete_applies_its_steps_once(danube_store, queue, pool):
     queue.put("task")
     results = []
@@ -246,8 +259,8 @@ def test_task_takes_two_transactions_with_any_number_of_workers(danube_store, co
             for number in range(task_count):
                 queue.put(number)
         until(lambda: queue.count() == 0, "an empty queue")
-    # A worker that has just started may have to read more tasks.
-    assert 2 * task_count < len(sent) <= 2 * task_count + 3 * worker_count
+    # While other workers start, a new worker may have to read the state several times.
+    assert 2 * task_count < len(sent) <= 2 * task_count + 4 * worker_count
 
 
 @pytest.mark.parametrize("seed", series(4, long=200))

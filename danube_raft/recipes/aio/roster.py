@@ -15,10 +15,11 @@ from contextlib import suppress
 from operator import attrgetter
 from uuid import uuid4
 
-from danube_raft import AsyncLease, AsyncLock, AsyncMetadataStore, Event, Record
+from danube_raft import AsyncLease, AsyncLock, AsyncMetadataStore, Record
 from danube_raft.errors import Compacted, LeaseNotFound
 from danube_raft.recipes.arguments import build_prefix, check_client
 from danube_raft.recipes.deadline import Deadline
+from danube_raft.recipes.events import apply_events
 
 
 class AsyncRoster:
@@ -59,18 +60,10 @@ class AsyncRoster:
                         if deadline.has_passed():
                             return None
                         events = await watch.changes(timeout_ms=deadline.next_check_ms())
-                        _apply_events(events, entry_by_key)
+                        apply_events(events, entry_by_key)
 
 
 def _check_entry(lock: AsyncLock, entry_by_key: dict[str, Record]) -> None:
     lock.check()
     if lock.key not in entry_by_key:
         raise LeaseNotFound(f"lost {lock.key}: it expired or was deleted during the wait")
-
-
-def _apply_events(events: list[Event], entry_by_key: dict[str, Record]) -> None:
-    for event in events:
-        if event.kind == "put":
-            entry_by_key[event.key] = event.record
-        else:
-            del entry_by_key[event.key]
