@@ -26,7 +26,9 @@ class DateCodec:
     [({"codec": DateCodec(), "consistency": "stale"}, DAY), ({"raw": True, "consistency": "session"}, b"\xff")],
     ids=["custom", "raw"],
 )
-def test_recipes_work_with_any_codec_and_consistency(connect, start, options, value):
+def test_recipes_work_with_any_codec_and_consistency(connect, start, caplog, options, value):
+    # pytest-xdist cannot transfer a log with the lone surrogate of the handler's error.
+    caplog.set_level("CRITICAL", logger="danube_raft.recipes")
     client = connect(**options)
     semaphore = client.create("Semaphore", NAME, 1)
     lock = client.create("ReadWriteLock", NAME)
