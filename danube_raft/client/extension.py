@@ -4,6 +4,9 @@ A transaction is immutable, so `txn.then(step)` loses the step unless its result
 transaction has a tracker, which refers to the tracker of its base. A tracker is therefore freed once its transaction
 and all further extensions are gone. If none of them has run, it reports that to its base, which then rejects every run.
 
+Later extensions of that base lack the same steps, so they inherit the report. There are two exceptions: a base is known
+to be shared once it or an extension has run, and a call without arguments states that the drop was intended.
+
 No report depends on timing:
 
 - An extension that still exists is not reported, because it may run later.
@@ -24,16 +27,19 @@ _THREAD_LOCAL = local()
 class ExtensionTracker:
     """Records whether an extension of one transaction was dropped."""
 
-    __slots__ = ("__weakref__", "base", "drop_report", "drop_reporter", "thread")
+    __slots__ = ("__weakref__", "base", "drop_report", "drop_reporter", "is_used", "thread")
 
-    def __init__(self, base: ExtensionTracker | None) -> None:
+    def __init__(self, base: ExtensionTracker | None, inherits_report: bool = False) -> None:
         self.base = base
+        self.is_used = False
         self.thread = _THREAD_LOCAL.__dict__
         self.drop_report: ref[ExtensionTracker] | None = None
         """The dead reference to a dropped extension's tracker."""
         self.drop_reporter: ref[ExtensionTracker] | None = None
         """Reports to the base when this tracker is freed."""
         if base is not None and base.thread is self.thread:
+            if inherits_report and not base.is_used:
+                self.drop_report = base.drop_report
             # Not `__del__`, which is Python code in which an interrupt would be lost.
             self.drop_reporter = ref(self, partial(setattr, base, "drop_report"))
 
@@ -41,6 +47,7 @@ class ExtensionTracker:
         """Prevent a report about this transaction, and about those that it extends."""
         tracker: ExtensionTracker | None = self
         while tracker is not None:
+            tracker.is_used = True
             tracker.drop_reporter = None
             tracker = tracker.base
 

@@ -579,8 +579,8 @@ class Txn(_TxnFields):
 
     `then` and `otherwise` return an extension, so write `txn = txn.then(step)`. If the thread that built a
     transaction drops an extension without running it or a further extension, running that transaction raises
-    `TypeError`, because steps would be lost. Its other extensions still run, so `base.then()` runs a shared base whose
-    extensions are optional.
+    `TypeError`, because steps would be lost. So does running an extension that is built afterwards, unless an earlier
+    one has run. If the drop is intended, run or extend `txn.then()` instead.
 
     A truth test raises `TypeError`.
     """
@@ -598,11 +598,13 @@ class Txn(_TxnFields):
 
     def then(self, *steps: Step[Any] | Txn | Iterable[Step[Any] | Txn]) -> Txn:
         """Return a copy that also runs these steps, nested transactions or iterables of them if all conditions hold."""
-        return _track(Txn(self.conditions, self.steps + _as_steps("then", steps), self.else_steps), self._tracker)
+        extension = Txn(self.conditions, self.steps + _as_steps("then", steps), self.else_steps)
+        return _track(extension, ExtensionTracker(self._tracker, inherits_report=bool(steps)))
 
     def otherwise(self, *steps: Step[Any] | Txn | Iterable[Step[Any] | Txn]) -> Txn:
         """Return a copy that also runs these steps, nested transactions or iterables of them if a condition fails."""
-        return _track(Txn(self.conditions, self.steps, self.else_steps + _as_steps("otherwise", steps)), self._tracker)
+        extension = Txn(self.conditions, self.steps, self.else_steps + _as_steps("otherwise", steps))
+        return _track(extension, ExtensionTracker(self._tracker, inherits_report=bool(steps)))
 
     def to_wire(self, codec: Codec) -> TxnOp:
         """Return the wire operation for a run. For internal use."""
@@ -686,11 +688,11 @@ def when(*conditions: Condition | Iterable[Condition | Iterable[Condition]]) -> 
         *conditions: Conditions, or iterables of conditions, that must all hold for the `then` branch to run. Without
             conditions, the `then` branch always runs. Separate them with commas.
     """
-    return _track(Txn(tuple(_flatten("when", conditions, Condition))), None)
+    return _track(Txn(tuple(_flatten("when", conditions, Condition))), ExtensionTracker(None))
 
 
-def _track(txn: Txn, base_tracker: ExtensionTracker | None) -> Txn:
-    txn._tracker = ExtensionTracker(base_tracker)  # noqa: SLF001 -- a tuple's constructor takes only its fields
+def _track(txn: Txn, tracker: ExtensionTracker) -> Txn:
+    txn._tracker = tracker  # noqa: SLF001 -- a tuple's constructor takes only its fields
     return txn
 
 

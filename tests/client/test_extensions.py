@@ -53,6 +53,20 @@ def test_base_of_a_dropped_extension_is_rejected(statement):
     assert run(txn.then()) == run(when(ABSENT))
 
 
+def test_later_extension_is_rejected_unless_the_base_is_known_to_be_shared():
+    txn = when(ABSENT)
+    txn.then(STEP)
+    later = txn.then([]).otherwise(STEP)
+    for _ in range(2):
+        with raises_lost_steps():
+            run(later)
+
+    base = when(ABSENT)
+    run(base.then(STEP))
+    base.then(STEP)
+    assert len(run(base.then(STEP)).then) == 1
+
+
 def test_rejected_transaction_writes_nothing(open_store, danube_node):
     txn = when().then(KEY.put(1))
     txn.then(Key("/b").put(2))
@@ -123,19 +137,26 @@ def test_rejections_match_a_model(seed):
     txns = {(): when(ABSENT)}
     built = set()
     used = set()
+    incomplete = set()
+
+    def lacks_steps(path):
+        kept = {other[: len(path) + 1] for other in (*txns, *used)}
+        return path in incomplete or any(other[:-1] == path and other not in kept for other in built)
+
     for number in range(100):
         path = rng.choice(list(txns))
         action = rng.choice(["then", "otherwise", "drop", "drop", "run"])
         if action == "run":
             used.add(path)
-            kept = {other[: len(path) + 1] for other in (*txns, *used)}
-            if any(other[:-1] == path and other not in kept for other in built):
+            if lacks_steps(path):
                 with raises_lost_steps():
                     run(txns[path])
             else:
                 op = run(txns[path])
                 assert len(op.then + op.else_) == len(path)
         elif action != "drop":
+            if lacks_steps(path) and not any(other[: len(path)] == path for other in used):
+                incomplete.add((*path, number))
             built.add((*path, number))
             txns[*path, number] = getattr(txns[path], action)(STEP)
         elif path:
