@@ -3,8 +3,8 @@
 With many requests in flight, sending one frame per request costs more than passing replies between threads. The pool
 (`pool.py`) then routes requests through a single `SharedChannel`, which batches them into common frames.
 
-The channel does not use the event loop of `background.py`, because that loop runs the application's callbacks. A slow
-callback would delay the requests of all threads, and one that waits for such a thread would deadlock.
+The channel does not use the event loop of `background.py`, because that loop runs `async def` callbacks. One that
+blocks would delay the requests of all threads, and one that waits for such a thread would deadlock.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from danube_raft.client.runtime.claim import Claim
 from danube_raft.client.runtime.claim_lock import RECHECK_INTERVAL_MS
 from danube_raft.client.runtime.poller import Inbox, new_inbox
 from danube_raft.client.sync.channel import Channel
-from danube_raft.client.sync.wake_pipe import WakePipe
 from danube_raft.errors import Uncertain
 
 
@@ -38,12 +37,11 @@ class SharedChannel:
     """
 
     def __init__(self, connector: Connector) -> None:
-        self._wake_pipe = WakePipe()
-        """Ends the I/O thread's poll."""
-        self._wake_pipe.open()
-        self._close_pipe = finalize(self, self._wake_pipe.close)
+        self._wake_read_end, self._wake_write_end = os.pipe()
+        """A pipe that ends the I/O thread's poll."""
+        self._close_pipe = finalize(self, _close_pipe, self._wake_read_end, self._wake_write_end)
         self._close_pipe.atexit = False
-        self._channel = Channel(connector, self._wake_pipe.read_end)
+        self._channel = Channel(connector, self._wake_read_end)
         self._multiplexer = Multiplexer(self._channel.ensure_link)
         self._needs_reset = False
         """Set while there is an I/O thread, and still set if an exception has stopped that thread."""
@@ -111,8 +109,7 @@ class SharedChannel:
         should_wait = not self._unstarted_calls and own_call in self._waiters
         is_wake_pipe_readable = self._channel.exchange(self._multiplexer, should_wait=should_wait)
         if is_wake_pipe_readable:
-            assert self._wake_pipe.read_end is not None
-            os.read(self._wake_pipe.read_end, 4_096)
+            os.read(self._wake_read_end, 4_096)
         self._is_polling = False
 
     def _reset(self) -> None:
@@ -131,7 +128,7 @@ class SharedChannel:
             is_wakeup_sent = False
             self._is_polling = False
             try:
-                self._wake_pipe.wake_without_lock()
+                os.write(self._wake_write_end, b"x")
                 is_wakeup_sent = True
             finally:
                 if not is_wakeup_sent:
@@ -147,3 +144,8 @@ class SharedChannel:
         """Close all connections. No thread may be in `run`."""
         self._channel.close()
         self._close_pipe()
+
+
+def _close_pipe(read_end: int, write_end: int) -> None:
+    os.close(read_end)
+    os.close(write_end)

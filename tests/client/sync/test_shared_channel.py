@@ -119,9 +119,9 @@ def test_closed_store_closes_shared_channel_after_last_request_completes(node, t
     store = MetadataStore(node.endpoint, timeout_ms=60_000)
     puts = [start_held_put(node, store, threads, key) for key in ("/a", "/b")]
     shared = store._pool._shared_channel
-    pipe = os.fstat(shared._wake_pipe.read_end)
+    pipe = os.fstat(shared._wake_read_end)
     store.close()
-    assert os.fstat(shared._wake_pipe.read_end).st_ino == pipe.st_ino
+    assert os.fstat(shared._wake_read_end).st_ino == pipe.st_ino
     node.release()
     assert [put.result(TIMEOUT_S).version for put in puts] == [1, 1]
     assert store._pool.context.closed
