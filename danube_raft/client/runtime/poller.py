@@ -52,14 +52,13 @@ def should_yield(is_open_ended: bool) -> bool:
     return may_yield and find_hub() is not None and not is_in_hub()
 
 
-def new_poller(is_open_ended: bool = False) -> zmq.Poller:
+def new_poller() -> zmq.Poller:
     """Create a poller that blocks only the calling thread or greenlet."""
-    may_yield = has_greenlets() or (is_open_ended and has_any_patch())
-    if not may_yield:
+    if not has_greenlets():
         return SignalSafePoller()
     from danube_raft.client.runtime.greenlet_wait import GreenletPoller  # noqa: PLC0415 -- it needs gevent
 
-    return GreenletPoller(partial(should_yield, is_open_ended))
+    return GreenletPoller(partial(should_yield, is_open_ended=False))
 
 
 def new_native_inbox() -> Inbox[T]:
