@@ -14,13 +14,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 from collections.abc import AsyncIterable, Callable, Iterable
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, TypeAlias, TypeVar
 
 import zmq
 
+from danube_raft.client.aio.timer import Timer
 from danube_raft.client.aio.watch_connection import WatchConnections
 from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure, Keyring
 from danube_raft.client.core.link import Link, now_ms, open_context
@@ -141,8 +141,6 @@ class AsyncChannel:
         self._drained_at = now_ms()
         """When the timer last read all replies on all links. A reply that is read later has also arrived later."""
         self._link_pollers: dict[str, _LinkPoller] = {}
-        self._timer: asyncio.TimerHandle | None = None
-        self._timer_due_at = math.inf
         self._zmq_shutdown_future: asyncio.Future[None] | None = None
 
     def connect(self, link_name: str) -> Link:
@@ -189,17 +187,17 @@ class AsyncChannel:
         poller.schedule_poll()
         return True
 
+    @cached_property
+    def _timer(self) -> Timer:
+        assert self.loop is not None
+        return Timer(self.loop)
+
     def set_timer(self) -> None:
         """Set the store's only timer, unless it already fires early enough."""
         wake_at = self.multiplexer.wake_at
         if self.timed_call_count:
             wake_at = min(wake_at, now_ms() + POLL_INTERVAL_MS)
-        if wake_at < self._timer_due_at:
-            assert self.loop is not None
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer_due_at = wake_at
-            self._timer = self.loop.call_later(max(0.0, wake_at - now_ms()) / 1000, self._on_timer)
+        self._timer.set(wake_at, self._on_timer)
 
     def _on_timer(self) -> None:
         now = now_ms()
@@ -209,10 +207,8 @@ class AsyncChannel:
             self._drained_at = now
         self.multiplexer.expire(now)
 
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = None
-        self._timer_due_at = math.inf
+        # The polls have set the timer for calls that have since expired.
+        self._timer.cancel()
         self.set_timer()
 
     def _on_link_lost(self, link: Link) -> None:
@@ -242,8 +238,7 @@ class AsyncChannel:
         self.multiplexer.abort("the store is closed")
         if self.watch_connections is not None:
             self.watch_connections.close()
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.cancel()
         while self._link_pollers:
             _, poller = self._link_pollers.popitem()
             poller.close()
