@@ -62,7 +62,8 @@ def test_nodes_of_both_versions_form_one_cluster(version, tmp_path, monkeypatch)
             for node in cluster.nodes:
                 store.txn(when().then(*(Key(f"/many/{number}").put(number) for number in range(100))))
                 with node.store() as node_store:
-                    assert node_store.delete_prefix("/many/", atomic=False) == 100
+                    # A node of 0.11.0 rejects `atomic=False`, and at its level every node splits the delete unasked.
+                    assert node_store.delete_prefix("/many/", atomic=version == "0.11.0") == 100
                     node_store.put(f"/written/{leader.name}/{node.name}", 1)
         check_digests(cluster)
         for node in cluster.nodes[1:]:

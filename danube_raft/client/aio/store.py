@@ -61,7 +61,6 @@ from danube_raft.errors import (
     DanubeRaftError,
     Incomplete,
     InvalidArgument,
-    TooManyOperations,
 )
 from danube_raft.wire.audit_operations import AuditOp, RevisionsBeforeOp
 from danube_raft.wire.client import LINEARIZABLE, SESSION, Consistency
@@ -373,14 +372,8 @@ class AsyncMetadataStore(AsyncAdminStore):
             KeyEmpty: The prefix is empty.
             TooManyOperations: The delete is atomic and has more than `delete_max_keys` keys. Nothing was deleted.
         """
-        op = DeletePrefixOp(prefix=prefix)
-        try:
-            return await self._send(build_request(op, lambda result: result.removed_count))
-        except TooManyOperations:
-            if atomic:
-                raise
-        # Nodes of 0.11.0 reject `in_steps`. After this error, the cluster has none.
-        return await self._send(build_request(op._replace(in_steps=True), lambda result: result.removed_count))
+        op = DeletePrefixOp(prefix=prefix, in_steps=not atomic)
+        return await self._send(build_request(op, lambda result: result.removed_count))
 
     async def compare_and_swap(
         self,

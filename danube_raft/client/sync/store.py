@@ -53,7 +53,6 @@ from danube_raft.errors import (
     DanubeRaftError,
     Incomplete,
     InvalidArgument,
-    TooManyOperations,
 )
 from danube_raft.wire.audit_operations import AuditOp, RevisionsBeforeOp
 from danube_raft.wire.client import LINEARIZABLE, SESSION, Consistency
@@ -363,14 +362,8 @@ class MetadataStore(AdminStore):
             KeyEmpty: The prefix is empty.
             TooManyOperations: The delete is atomic and has more than `delete_max_keys` keys. Nothing was deleted.
         """
-        op = DeletePrefixOp(prefix=prefix)
-        try:
-            return self._send(build_request(op, lambda result: result.removed_count))
-        except TooManyOperations:
-            if atomic:
-                raise
-        # Nodes of 0.11.0 reject `in_steps`. After this error, the cluster has none.
-        return self._send(build_request(op._replace(in_steps=True), lambda result: result.removed_count))
+        op = DeletePrefixOp(prefix=prefix, in_steps=not atomic)
+        return self._send(build_request(op, lambda result: result.removed_count))
 
     def compare_and_swap(
         self,
