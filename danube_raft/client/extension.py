@@ -4,8 +4,8 @@ A transaction is immutable, so `txn.then(step)` loses the step unless its result
 transaction has a tracker, which refers to the tracker of its base. A tracker is therefore freed once its transaction
 and all further extensions are gone. If none of them has run, it reports that to its base, which then rejects every run.
 
-Later extensions of that base lack the same steps, so they inherit the report. There are two exceptions: a base is known
-to be shared once it or an extension has run, and a call without arguments states that the drop was intended.
+Later extensions of that base lack the same steps, so they inherit the report, unless the base is known to be shared,
+because it or an extension has run.
 
 No report depends on timing:
 
@@ -29,7 +29,7 @@ class ExtensionTracker:
 
     __slots__ = ("__weakref__", "base", "drop_report", "drop_reporter", "is_used", "thread")
 
-    def __init__(self, base: ExtensionTracker | None, inherits_report: bool = False) -> None:
+    def __init__(self, base: ExtensionTracker | None) -> None:
         self.base = base
         self.is_used = False
         self.thread = _THREAD_LOCAL.__dict__
@@ -38,7 +38,7 @@ class ExtensionTracker:
         self.drop_reporter: ref[ExtensionTracker] | None = None
         """Reports to the base when this tracker is freed."""
         if base is not None and base.thread is self.thread:
-            if inherits_report and not base.is_used:
+            if not base.is_used:
                 self.drop_report = base.drop_report
             # Not `__del__`, which is Python code in which an interrupt would be lost.
             self.drop_reporter = ref(self, partial(setattr, base, "drop_report"))
@@ -57,5 +57,5 @@ class ExtensionTracker:
         if self.drop_report is not None:
             raise TypeError(
                 "cannot run the transaction, because a result of its then() or otherwise() was dropped, and those "
-                "steps would be lost: write txn = txn.then(step). If that was intended, run txn.then() instead"
+                "steps would be lost: write txn = txn.then(step). If that was intended, build it again with when()"
             )

@@ -580,7 +580,7 @@ class Txn(_TxnFields):
     `then` and `otherwise` return an extension, so write `txn = txn.then(step)`. If the thread that built a
     transaction drops an extension without running it or a further extension, running that transaction raises
     `TypeError`, because steps would be lost. So does running an extension that is built afterwards, unless an earlier
-    one has run. If the drop is intended, run or extend `txn.then()` instead.
+    one has run. An extension that is still referenced does not count, because it may run later.
 
     A truth test raises `TypeError`.
     """
@@ -599,12 +599,12 @@ class Txn(_TxnFields):
     def then(self, *steps: Step[Any] | Txn | Iterable[Step[Any] | Txn]) -> Txn:
         """Return a copy that also runs these steps, nested transactions or iterables of them if all conditions hold."""
         extension = Txn(self.conditions, self.steps + _as_steps("then", steps), self.else_steps)
-        return _track(extension, ExtensionTracker(self._tracker, inherits_report=bool(steps)))
+        return _track(extension, self._tracker)
 
     def otherwise(self, *steps: Step[Any] | Txn | Iterable[Step[Any] | Txn]) -> Txn:
         """Return a copy that also runs these steps, nested transactions or iterables of them if a condition fails."""
         extension = Txn(self.conditions, self.steps, self.else_steps + _as_steps("otherwise", steps))
-        return _track(extension, ExtensionTracker(self._tracker, inherits_report=bool(steps)))
+        return _track(extension, self._tracker)
 
     def to_wire(self, codec: Codec) -> TxnOp:
         """Return the wire operation for a run. For internal use."""
@@ -688,11 +688,11 @@ def when(*conditions: Condition | Iterable[Condition | Iterable[Condition]]) -> 
         *conditions: Conditions, or iterables of conditions, that must all hold for the `then` branch to run. Without
             conditions, the `then` branch always runs. Separate them with commas.
     """
-    return _track(Txn(tuple(_flatten("when", conditions, Condition))), ExtensionTracker(None))
+    return _track(Txn(tuple(_flatten("when", conditions, Condition))), None)
 
 
-def _track(txn: Txn, tracker: ExtensionTracker) -> Txn:
-    txn._tracker = tracker  # noqa: SLF001 -- a tuple's constructor takes only its fields
+def _track(txn: Txn, base_tracker: ExtensionTracker | None) -> Txn:
+    txn._tracker = ExtensionTracker(base_tracker)  # noqa: SLF001 -- a tuple's constructor takes only its fields
     return txn
 
 

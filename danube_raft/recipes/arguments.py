@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+
 from danube_raft.errors import InvalidArgument
 
 
@@ -25,3 +27,9 @@ def check_client(store: object, client_class: type) -> None:
             f"this recipe needs a client of type {client_class.__name__}, not {type(store).__name__}: "
             "the recipes for asyncio have the prefix Async"
         )
+
+
+def check_handler_result(result: object) -> None:
+    """Raise TypeError if a task's handler is a generator, because the task would complete without running."""
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError("the handler of a task must not contain `yield`, because nothing would run its body")

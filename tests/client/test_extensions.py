@@ -56,7 +56,7 @@ def test_base_of_a_dropped_extension_is_rejected(statement):
 def test_later_extension_is_rejected_unless_the_base_is_known_to_be_shared():
     txn = when(ABSENT)
     txn.then(STEP)
-    later = txn.then([]).otherwise(STEP)
+    later = txn.then(*[]).otherwise(STEP)
     for _ in range(2):
         with raises_lost_steps():
             run(later)

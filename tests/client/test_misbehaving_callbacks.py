@@ -7,6 +7,7 @@ import random
 import select
 import threading
 import traceback
+from contextlib import closing, suppress
 from functools import partial
 
 import pytest
@@ -52,6 +53,11 @@ def test_blocking_callback_costs_no_lock_and_stops_no_mirror(danube_store, is_as
             other_mirror.wait(danube_store.put_with_ttl("/timer", 1, TTL_MS).revision)
             until(lambda: "/timer" not in other_mirror, "the end of a whole TTL")
         lock.check()
+        states = queue.SimpleQueue()
+        with closing(danube_store.lock("/revoked").open()) as revoked:
+            revoked.add_listener(states.put)
+            danube_store.lease_revoke(revoked)
+            assert states.get(timeout=LIMIT_S / 2) is State.LOST
         unblock.set()
 
 
@@ -74,6 +80,27 @@ def test_callback_can_lock_and_wait_for_mirrors(danube_store, is_async):
         assert [results.get(timeout=LIMIT_S) for _ in range(2)] == [True, []]
 
 
+@pytest.mark.parametrize("awaited", ["lock", "watch"])
+def test_closing_store_ends_the_wait_of_a_callback(danube_node, monkeypatch, threads, awaited):
+    monkeypatch.setattr("danube_raft.client.aio.subscriber.CLOSE_TIMEOUT_MS", 50)
+    has_started, has_ended = threading.Event(), threading.Event()
+
+    def wait(changes):
+        if changes:
+            has_started.set()
+            with suppress(errors.Rejected):
+                store.lock("/l").open() if awaited == "lock" else store.watch("/quiet").changes()
+            has_ended.set()
+
+    with MetadataStore(danube_node.endpoint) as store:
+        store.lock("/l").open()
+        store.mirror("/m", on_change=wait).open()
+        store.put("/m", 1)
+        assert has_started.wait(LIMIT_S)
+        threads.submit(store.close).result(LIMIT_S)
+    assert has_ended.wait(LIMIT_S)
+
+
 def test_callback_cannot_open_mirror_with_on_change(danube_store):
     with pytest.raises(errors.Rejected, match="open it in another thread"):
         danube_store.mirror("/m/", on_change=lambda _: danube_store.mirror("/n/", on_change=list).open()).open()
@@ -91,11 +118,11 @@ def test_close_waits_for_running_plain_on_change_but_drops_the_rest(danube_store
     mirror = danube_store.mirror("/m", on_change=on_change).open()
     danube_store.put_many([("/m", 1), ("/m", 2)])
     until(lambda: len(mirror._async_resource._on_change.calls) == 2, "both changes")
-    closing = threads.submit(mirror.close)
+    close_call = threads.submit(mirror.close)
     until(lambda: mirror._async_resource._on_change._is_discarding, "the timeout of the close")
-    assert not closing.done()
+    assert not close_call.done()
     unblock.set()
-    closing.result(LIMIT_S)
+    close_call.result(LIMIT_S)
     assert values == [1]
 
 

@@ -224,6 +224,44 @@ def test_synchronous_queue_does_not_complete_a_task_for_an_async_handler(danube_
     assert "use AsyncTaskQueue" in queue.dead_letters()[0].error
 
 
+def test_generator_does_not_complete_a_task(danube_store, pool):
+    def handle(task):
+        yield
+
+    queue = TaskQueue(danube_store, NAME)
+    queue.put("task")
+    drain(pool, queue, handle, max_attempts=1)
+    assert "`yield`" in queue.dead_letters()[0].error
+
+
+def test_worker_outlasts_an_outage_in_its_stop_function(danube_store):
+    outcomes = [True, errors.NoLeader("no leader")]
+
+    def stop():
+        if isinstance(outcome := outcomes.pop(), Exception):
+            raise outcome
+        return outcome
+
+    TaskQueue(danube_store, NAME).work(print, stop=stop)
+    assert outcomes == []
+
+
+async def test_handler_that_awaits_a_canceled_future_fails_only_its_attempt(danube_node):
+    attempts = []
+
+    async def handle(task):
+        attempts.append(task.attempt)
+        future = asyncio.Future()
+        future.cancel()
+        await future
+
+    async with AsyncMetadataStore(danube_node.endpoint, key_file="") as store:
+        queue = AsyncTaskQueue(store, NAME)
+        await queue.put("task")
+        await queue.work(handle, stop=lambda: len(attempts) == 2, max_attempts=2, retry_delay_ms=0)
+        assert "cancelled" in (await queue.dead_letters())[0].error
+
+
 async def test_canceled_worker_releases_its_task_at_once(danube_node):
     async with AsyncMetadataStore(danube_node.endpoint, key_file="") as store:
         queue = AsyncTaskQueue(store, NAME)

@@ -99,6 +99,8 @@ class AsyncLease(AsyncManagedResource):
     the lease is lost, the block is cancelled and raises `LeaseNotFound`.
     """
 
+    _is_lease = True
+
     def __init__(self, store: AsyncStoreBase, ttl_ms: int) -> None:
         super().__init__(store)
         if type(ttl_ms) is not int:

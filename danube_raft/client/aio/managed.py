@@ -30,6 +30,8 @@ from danube_raft.errors import Rejected
 class AsyncManagedResource(ABC):
     """A connection, mirror, lease or lock."""
 
+    _is_lease = False
+
     def __init__(self, store: AsyncStoreBase) -> None:
         self._store = store
         self._is_claimed = False
@@ -51,7 +53,7 @@ class AsyncManagedResource(ABC):
         If the object is open and not `CONNECTED`, the listener is also called with the current state. It may be
         `async def`. With the asyncio client it must not block, because it runs in the event loop.
         """
-        subscriber = Subscriber(listener, self._busy_subscribers, self._callback_gates)
+        subscriber = Subscriber(listener, self._busy_subscribers, self._callback_gates, is_for_lease=self._is_lease)
         if self._loop is None:
             self._listeners.append(subscriber)
             return

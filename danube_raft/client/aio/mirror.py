@@ -314,6 +314,8 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
         try:
             if on_change in self._busy_subscribers and on_change is not get_calling_subscriber():
                 await finish_calls([on_change])
+                # The call may depend on a lock around the mirror, which the application releases next.
+                await on_change.wait_for_running_call()
         finally:
             if on_change is not None:
                 on_change.close()

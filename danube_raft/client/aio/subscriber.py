@@ -3,9 +3,8 @@
 Both kinds are called in the same way (`core/callback.py`). If a call returns a coroutine, a task awaits it after the
 earlier coroutines of that callback. While it waits, lease renewals and other callbacks continue.
 
-Closing an object or its client waits for the unfinished calls, for at most CLOSE_TIMEOUT_MS per callback. Only a plain
-`on_change` that has started is always waited for, because it cannot be cancelled, and may depend on a lock around its
-mirror. A callback that closes something waits neither for itself nor for a callback that is closing something too.
+Closing an object or its client waits for the unfinished calls, for at most CLOSE_TIMEOUT_MS per callback. A callback
+that closes something waits neither for itself nor for a callback that is closing something too.
 
 Once an exception has left the block of the object or of its client, no call starts (`core/callback_gate.py`). If the
 application is exiting or has lost its lock, closing also cancels a running `on_change`, and does not wait for a running
@@ -66,6 +65,7 @@ class Subscriber(Generic[T]):
         gates: Collection[CallbackGate],
         *,
         is_cancellable: bool = False,
+        is_for_lease: bool = False,
     ) -> None:
         self._callback = callback
         self._busy_subscribers = busy_subscribers
@@ -73,6 +73,7 @@ class Subscriber(Generic[T]):
         self._gates = gates
         self._is_cancellable = is_cancellable
         """Whether an urgent close cancels the running call. It does for `on_change`, not for listeners."""
+        self._is_for_lease = is_for_lease
         self.calls: deque[_Call] = deque()
         """The unfinished calls."""
         self._task: asyncio.Task[None] | None = None
@@ -103,7 +104,7 @@ class Subscriber(Generic[T]):
     def notify(self, value: T) -> None:
         """Deliver a value soon. An exception of the callback is logged."""
         loop = asyncio.get_running_loop()
-        runner = get_callback_runner(loop)
+        runner = get_callback_runner(loop, is_for_lease=self._is_for_lease)
         call = _Call(value)
         self.calls.append(call)
         self._busy_subscribers.add(self)
@@ -169,7 +170,7 @@ class Subscriber(Generic[T]):
                 await coroutine
 
         async def run() -> None:
-            await get_callback_runner().run_coroutine(run_if_allowed())
+            await get_callback_runner(is_for_lease=self._is_for_lease).run_coroutine(run_if_allowed())
 
         self._task = asyncio.create_task(run(), name="danube-raft-callback", context=self._create_context())
         _running_tasks.add(self._task)
@@ -229,11 +230,13 @@ class Subscriber(Generic[T]):
                 get_callback_runner().schedule(partial(logging.getLogger("asyncio").warning, message))
                 break
 
-        if self._is_cancellable and self.calls:
-            if not self._is_discarding:
-                self.close()
-            while self._has_running_plain_call():
-                await self.wait_for_progress(None)
+        if self._is_cancellable and self.calls and not self._is_discarding:
+            self.close()
+
+    async def wait_for_running_call(self) -> None:
+        """Wait for a plain call that has started, which nothing can cancel."""
+        while any(call.has_started and not call.has_returned for call in self.calls):
+            await self.wait_for_progress(None)
 
     def _should_wait_on_close(self) -> bool:
         if self._is_discarding:
@@ -242,9 +245,6 @@ class Subscriber(Generic[T]):
         if self._is_cancellable or not self._is_close_urgent():
             return bool(self.calls)
         return any(self._can_start(call.value) for call in self.calls)
-
-    def _has_running_plain_call(self) -> bool:
-        return any(call.has_started and not call.has_returned for call in self.calls)
 
     def _is_running_call_the_caller(self) -> bool:
         coroutine = self.calls[0].coroutine

@@ -94,17 +94,30 @@ class CallbackRunner:
             error.args = (error.message,)
 
 
-_RUNNERS_BY_LOOP: WeakKeyDictionary[asyncio.AbstractEventLoop, CallbackRunner] = WeakKeyDictionary()
+class CallbackRunners(NamedTuple):
+    """The runners of one event loop. They must not refer to the loop."""
+
+    default: CallbackRunner
+    for_leases: CallbackRunner
+    """For the listeners of leases and locks, whose report of a loss must not wait behind a slow `on_change`."""
 
 
-def get_callback_runner(loop: asyncio.AbstractEventLoop | None = None) -> CallbackRunner:
-    """Return the runner of an event loop (by default the running loop), which all its clients share."""
-    return _RUNNERS_BY_LOOP.setdefault(loop or asyncio.get_running_loop(), CallbackRunner())
+_RUNNERS_BY_LOOP: WeakKeyDictionary[asyncio.AbstractEventLoop, CallbackRunners] = WeakKeyDictionary()
 
 
-def set_callback_runner(loop: asyncio.AbstractEventLoop, runner: CallbackRunner) -> None:
-    """Let `runner` run the callbacks of an event loop that has not run any. It must not refer to the loop."""
-    _RUNNERS_BY_LOOP[loop] = runner
+def get_callback_runner(loop: asyncio.AbstractEventLoop | None = None, *, is_for_lease: bool = False) -> CallbackRunner:
+    """Return a runner of an event loop (by default the running loop), which all its clients share."""
+    loop = loop or asyncio.get_running_loop()
+    runners = _RUNNERS_BY_LOOP.get(loop)
+    if runners is None:
+        runner = CallbackRunner()
+        runners = _RUNNERS_BY_LOOP.setdefault(loop, CallbackRunners(runner, runner))
+    return runners.for_leases if is_for_lease else runners.default
+
+
+def set_callback_runners(loop: asyncio.AbstractEventLoop, runners: CallbackRunners) -> None:
+    """Replace the runners of an event loop that has not run any callback."""
+    _RUNNERS_BY_LOOP[loop] = runners
 
 
 def _describe_callback(callback: Callable[..., object]) -> str:

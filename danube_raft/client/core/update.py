@@ -64,9 +64,9 @@ class UpdateQueue:
 
     def record_read(self, record: Record | None) -> None:
         """Note whether the key has a lease, or has expired."""
-        if record is not None and record.lease:
-            self.is_key_leased = True
-        elif record is None and self.is_key_leased:
+        if record is not None:
+            self.is_key_leased = bool(record.lease)
+        elif self.is_key_leased:
             self.key_expired_at = now_ms()
             self.is_key_leased = False
 

@@ -55,7 +55,7 @@ def _raise(error: BaseException) -> Any:
 
 
 class CallbackThread(CallbackRunner):
-    """The callbacks of one synchronous client. Raises RuntimeError if no thread can start."""
+    """One of the `CallbackRunners` of a synchronous client. Raises RuntimeError if no thread can start."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -122,7 +122,7 @@ class CallbackThread(CallbackRunner):
 
     @property
     def is_current(self) -> bool:
-        """Whether the caller is a callback, which must not wait for other callbacks."""
+        """Whether the caller is one of the callbacks."""
         return self._is_in_plain_call or self.is_in_coroutine
 
     @property

@@ -25,14 +25,14 @@ import asyncio
 import sys
 import weakref
 from collections.abc import Callable, Coroutine
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from danube_raft.client.aio.store import AsyncMetadataStore
 from danube_raft.client.aio.subscriber import finish_calls, get_calling_subscriber
 from danube_raft.client.aio.watch_stream import WatchStream
-from danube_raft.client.core.callback import get_callback_runner, set_callback_runner
+from danube_raft.client.core.callback import CallbackRunners, get_callback_runner, set_callback_runners
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.operation import lease_revoke
 from danube_raft.client.core.session import ClientSession
@@ -122,19 +122,19 @@ class BackgroundThread:
         self._shutdown_deadline = 0.0
         """The deadline of all revocations during interpreter shutdown."""
 
+        self._callback_threads: list[CallbackThread] = []
         try:
-            with ExitStack() as undo:
-                self.callbacks = _start_callback_thread()
-                undo.callback(self.callbacks.stop)
-                self._thread = start_loop_thread("danube-raft-background", self._run_until_stopped, self._on_exit)
-                undo.pop_all()
+            for _ in CallbackRunners._fields:
+                self._callback_threads.append(_start_callback_thread())
+            self._thread = start_loop_thread("danube-raft-background", self._run_until_stopped, self._on_exit)
         except RuntimeError as error:
             # The process has too many threads, or is shutting down.
+            self._on_exit()
             raise Rejected(f"cannot start the thread for watches, mirrors, leases and locks: {error}") from None
         self._loop = self._thread.loop
         self._pool.channel.loop = self._loop
         self._watch_connections = self._pool.get_watch_connections()
-        set_callback_runner(self._loop, self.callbacks)
+        set_callback_runners(self._loop, CallbackRunners(*self._callback_threads))
         self._loop.set_exception_handler(_log_error)
 
         self._async_store_ref = weakref.ref(async_store)
@@ -164,6 +164,11 @@ class BackgroundThread:
     def is_usable(self) -> bool:
         """Whether the thread runs, and belongs to this process."""
         return not self._stopped and not self.owner.is_forked and not sys.is_finalizing()
+
+    @property
+    def is_in_callback(self) -> bool:
+        """Whether the caller is a callback, which must not wait for other callbacks."""
+        return any(thread.is_current for thread in self._callback_threads)
 
     def check_usable(self) -> None:
         """Raise Rejected if the thread does not run, or belongs to the parent process."""
@@ -198,10 +203,11 @@ class BackgroundThread:
 
     def run_callback_coroutine(self, coroutine: Coroutine[Any, Any, object]) -> None:
         """Run the coroutine of a request's callback, and wait for it."""
-        if self.callbacks.is_in_coroutine:
+        callback_thread = self._callback_threads[0]
+        if callback_thread.is_in_coroutine:
             coroutine.close()
             raise Rejected("an async callback cannot wait for another async callback: use asyncio.to_thread")
-        self.run(partial(self.callbacks.run_coroutine, coroutine))
+        self.run(partial(callback_thread.run_coroutine, coroutine))
 
     def run_cleanup(self, make_coroutine: CoroutineFactory[None], should_wait: bool = True) -> None:
         """Run a coroutine that closes an object, and do not cancel it if the caller is interrupted.
@@ -235,7 +241,7 @@ class BackgroundThread:
 
     def finish_callbacks(self) -> None:
         """Wait for the callbacks, unless the caller is one of them or cannot wait for the thread."""
-        if self._pool.busy_subscribers and can_wait_for_thread() and not self.callbacks.is_current:
+        if self._pool.busy_subscribers and can_wait_for_thread() and not self.is_in_callback:
             with suppress(Rejected):
                 self.run(partial(finish_calls, self._pool.busy_subscribers))
 
@@ -245,13 +251,13 @@ class BackgroundThread:
             return
         run_shielded(self._signal_thread_to_stop)
         # The thread waits for its callbacks before it exits, so a callback cannot wait for the thread.
-        is_called_by_callback = self.callbacks.is_current or get_calling_subscriber() in self._pool.busy_subscribers
+        is_called_by_callback = self.is_in_callback or get_calling_subscriber() in self._pool.busy_subscribers
         if is_called_by_callback or self._thread.is_current:
             return
         wait_for_exit(self._thread.is_alive)
-        # A listener that has outlasted the close may block forever.
+        # A callback that has outlasted the close may block forever.
         if not self._pool.busy_subscribers:
-            wait_for_exit(self.callbacks.is_alive)
+            wait_for_exit(lambda: any(thread.is_alive() for thread in self._callback_threads))
 
     def _on_store_dropped(self, _reference: object) -> None:
         """Stop the thread without waiting, and without another thread, which could not start in an exit handler."""
@@ -273,7 +279,8 @@ class BackgroundThread:
         return call_soon_threadsafe(self._loop, callback)
 
     def _on_exit(self) -> None:
-        self.callbacks.stop()
+        for thread in self._callback_threads:
+            thread.stop()
         for job in list(self._pending_jobs):
             job.reject()
 

@@ -107,7 +107,7 @@ class ManagedResource:
     def close(self) -> None:
         """Close the object and stop its background work."""
         # The close waits for the object's callbacks, which could be queued behind the caller.
-        should_wait = not (self._background_thread.callbacks.is_current and self._has_callbacks)
+        should_wait = not (self._background_thread.is_in_callback and self._has_callbacks)
         close = partial(self._background_thread.run_cleanup, self._async_resource.aclose, should_wait)
         run_with_cleanup_on_error(close, self._schedule_close)
         self._cancel_finalizer()

@@ -61,7 +61,7 @@ class Mirror(ManagedResource, MirrorMapping):
         self._has_callbacks = self._has_on_change
 
     def _check_can_open(self) -> None:
-        if self._has_on_change and self._background_thread.callbacks.is_current:
+        if self._has_on_change and self._background_thread.is_in_callback:
             raise Rejected(
                 "a callback cannot open a mirror with on_change, whose first call would wait for that callback: "
                 "open it in another thread"
@@ -75,7 +75,7 @@ class Mirror(ManagedResource, MirrorMapping):
         """
         self._contents.raise_if_failed()
         # A caller expects `on_change` to have seen what the mirror shows, unless it is a callback itself.
-        has_calls = self._has_on_change and not self._background_thread.callbacks.is_current
+        has_calls = self._has_on_change and not self._background_thread.is_in_callback
         if has_calls or self._contents.revision < revision:
             wait = self._async_resource._wait_with_calls if has_calls else self._async_resource.wait  # noqa: SLF001
             self._background_thread.run(partial(wait, revision, timeout_ms))

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+from collections.abc import Callable
+
+from danube_raft.recipes.arguments import check_handler_result
 
 
 async def sleep_ms(duration_ms: int) -> None:
@@ -11,7 +14,15 @@ async def sleep_ms(duration_ms: int) -> None:
     await asyncio.sleep(duration_ms / 1_000)
 
 
-async def finish_handler(result: object) -> None:
-    """Await the result of a task's handler, if it is awaitable."""
-    if inspect.isawaitable(result):
-        await result
+async def run_handler(handler: Callable[[], object]) -> None:
+    """Call a task's handler, and await its result if that is awaitable."""
+    try:
+        result = handler()
+        if inspect.isawaitable(result):
+            result = await result
+    except asyncio.CancelledError as error:
+        task = asyncio.current_task()
+        if task is None or task.cancelling():
+            raise
+        raise RuntimeError("the handler has awaited something that was cancelled") from error
+    check_handler_result(result)

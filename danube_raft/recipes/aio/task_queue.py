@@ -76,8 +76,11 @@ class AsyncTaskQueue:
         if stop is None:
             stop = _never_stop
 
-        while not stop():
+        while True:
             try:
+                # `stop` may send requests too.
+                if stop():
+                    return
                 async with self._store.lease(ttl_ms) as lease:
                     await AsyncWorker(self._store, self._prefixes, lease, handler, retry_policy).run(stop)
             except RESTART_ERRORS as error:

@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from danube_raft import AsyncLease, AsyncMetadataStore, Condition, Key, Outcome, Prefix, Record, Step, Txn, errors, when
-from danube_raft.recipes.aio.runtime import finish_handler, sleep_ms
+from danube_raft.recipes.aio.runtime import run_handler, sleep_ms
 from danube_raft.recipes.deadline import CHECK_INTERVAL_MS
 from danube_raft.recipes.queue_state import QueuePrefixes, QueueState, parse_task_id
 
@@ -199,7 +199,7 @@ class AsyncWorker:
             log.error("the task %s has no attempt left, because its last worker was lost", task.id)
             return "the worker exited or lost its lease during the last attempt"
         try:
-            await finish_handler(self._handler(task))
+            await run_handler(partial(self._handler, task))
         except Exception as error:
             log.exception("the task %s failed in attempt %d of %d", task.id, task.attempt, max_attempts)
             return "".join(traceback.format_exception_only(error)).strip()

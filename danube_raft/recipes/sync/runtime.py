@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import inspect
 import time
+from collections.abc import Callable
+
+from danube_raft.recipes.arguments import check_handler_result
 
 
 def sleep_ms(duration_ms: int) -> None:
@@ -11,8 +14,10 @@ def sleep_ms(duration_ms: int) -> None:
     time.sleep(duration_ms / 1_000)
 
 
-def finish_handler(result: object) -> None:
-    """Raise TypeError if a task's handler has returned a coroutine, because the task would complete without running."""
+def run_handler(handler: Callable[[], object]) -> None:
+    """Call a task's handler. Raises TypeError for a coroutine, because the task would complete without running."""
+    result = handler()
     if inspect.iscoroutine(result):
         result.close()
         raise TypeError("TaskQueue cannot run an `async def` handler: use AsyncTaskQueue")
+    check_handler_result(result)

@@ -79,8 +79,11 @@ class TaskQueue:
         if stop is None:
             stop = _never_stop
 
-        while not stop():
+        while True:
             try:
+                # `stop` may send requests too.
+                if stop():
+                    return
                 with self._store.lease(ttl_ms) as lease:
                     Worker(self._store, self._prefixes, lease, handler, retry_policy).run(stop)
             except RESTART_ERRORS as error:
