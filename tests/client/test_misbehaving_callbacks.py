@@ -14,7 +14,7 @@ import pytest
 
 from danube_raft import AsyncMetadataStore, Event, MetadataStore, Record, State, errors
 from danube_raft.client.aio.lease import AsyncLease
-from danube_raft.client.aio.mirror import REVISIONS_PER_LOOP_YIELD
+from danube_raft.client.aio.mirror import MAX_UNRETURNED_CALLS, REVISIONS_PER_LOOP_YIELD
 from danube_raft.client.aio.subscriber import MAX_PENDING_CALLS
 from danube_raft.client.core.callback import CallbackRunner
 from danube_raft.client.core.mirror_state import MirrorContents
@@ -99,6 +99,22 @@ def test_closing_store_ends_the_wait_of_a_callback(danube_node, monkeypatch, thr
         assert has_started.wait(LIMIT_S)
         threads.submit(store.close).result(LIMIT_S)
     assert has_ended.wait(LIMIT_S)
+
+
+def test_mirror_stays_close_to_a_slow_plain_on_change(danube_store, monkeypatch):
+    monkeypatch.setattr("danube_raft.client.aio.mirror.STATE_CHECK_INTERVAL_MS", 1_000 * LIMIT_S)
+    leads = []
+
+    def on_change(events):
+        for event in events:
+            danube_store.revision()
+            leads.append(mirror["/m"].value - event.value)
+
+    with danube_store.mirror("/m", on_change=on_change) as mirror:
+        danube_store.put_many(("/m", value) for value in range(200))
+        mirror.wait(danube_store.revision(), 1_000 * LIMIT_S)
+        assert len(leads) == 200
+        assert max(leads) <= MAX_UNRETURNED_CALLS
 
 
 def test_callback_cannot_open_mirror_with_on_change(danube_store):

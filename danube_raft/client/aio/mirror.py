@@ -59,6 +59,8 @@ FAILOVER_GRACE_MS = 2 * STATE_CHECK_INTERVAL_MS
 """If the watch fails over to another node within this time, the state stays CONNECTED."""
 REVISIONS_PER_LOOP_YIELD = 16
 """Yield to other tasks after this many revisions. `core/mirror_state.py` also yields within a large revision."""
+MAX_UNRETURNED_CALLS = 16
+"""A plain `on_change` may read its mirror, which stays within this many revisions of it, unless a call is stuck."""
 MAX_READ_AHEAD_CALLS = 64 * MAX_PENDING_CALLS
 """With this many pending calls, a mirror pauses even if a callback waits for it."""
 
@@ -305,6 +307,7 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
         if on_change is not None:
             self._on_change = Subscriber(on_change, self._busy_subscribers, self._callback_gates, is_cancellable=True)
         self._is_awaited_by_callback = False
+        self._is_call_stuck = False
 
     async def aclose(self) -> None:
         """Close the mirror, after up to 5 s for `on_change`. In a forked process, this does nothing."""
@@ -338,6 +341,11 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
                 if not self._contents.is_loaded:
                     raise Timeout(f"{error.message}, because {self._contents.describe_not_open()}") from None
                 raise
+
+    @property
+    def _has_pending_calls(self) -> bool:
+        """Any thread may read this."""
+        return self._on_change is not None and bool(self._on_change.calls)
 
     async def _wait_with_calls(self, revision: int, timeout_ms: int) -> None:
         """Like `wait`, but use the rest of the timeout to wait for the plain calls of `on_change` that are due."""
@@ -380,12 +388,21 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
 
     async def _apply_events(self, events: Sequence[Event], revision: int) -> None:
         if self._on_change is not None:
+            if events:
+                await self._keep_pace(self._on_change)
             if len(self._on_change.calls) < MAX_PENDING_CALLS // 2:
                 self._is_lagging = False
             elif events:
                 await self._wait_for_capacity(self._on_change)
         changes = await self._contents.apply((event.record for event in events), revision)
         self._notify_on_change(changes)
+
+    async def _keep_pace(self, on_change: Subscriber[list[Event]]) -> None:
+        while on_change.has_unreturned_calls(MAX_UNRETURNED_CALLS):
+            if self._is_call_stuck or self._is_awaited_by_callback:
+                return
+            self._is_call_stuck = await self._wait_for_calls(on_change)
+        self._is_call_stuck = False
 
     async def _wait_for_capacity(self, on_change: Subscriber[list[Event]]) -> None:
         while len(on_change.calls) >= MAX_PENDING_CALLS and on_change.close_deadline is None:
@@ -396,13 +413,18 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
             if is_awaited and self._is_awaited_by_callback and len(on_change.calls) < MAX_READ_AHEAD_CALLS:
                 return
 
-            with suppress(TimeoutError):
-                async with asyncio.timeout(None) as self._poll_cancel_scope:
-                    is_stuck = not await on_change.wait_for_progress(STATE_CHECK_INTERVAL_MS / 1_000)
-                    # A call that is stuck may depend on the task or thread that waits.
-                    if is_awaited and is_stuck:
-                        self._is_awaited_by_callback = True
-            self._poll_cancel_scope = None
+            # A call that is stuck may depend on the task or thread that waits.
+            if await self._wait_for_calls(on_change) and is_awaited:
+                self._is_awaited_by_callback = True
+
+    async def _wait_for_calls(self, on_change: Subscriber[list[Event]]) -> bool:
+        """Wait until a call advances, or a caller starts to wait for the mirror. Returns whether the call is stuck."""
+        is_stuck = False
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as self._poll_cancel_scope:
+                is_stuck = not await on_change.wait_for_progress(STATE_CHECK_INTERVAL_MS / 1_000)
+        self._poll_cancel_scope = None
+        return is_stuck
 
     def _notify_on_change(self, changes: list[Event]) -> None:
         if self._on_change is None or not changes:

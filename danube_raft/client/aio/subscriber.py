@@ -110,6 +110,10 @@ class Subscriber(Generic[T]):
         self._busy_subscribers.add(self)
         self._create_context().run(runner.schedule, partial(self._make_call, loop, runner, call))
 
+    def has_unreturned_calls(self, count: int) -> bool:
+        """Whether at least this many calls are waiting for the callback to return."""
+        return len(self.calls) >= count and not self.calls[-count].has_returned
+
     async def wait_for_progress(self, timeout_s: float | None) -> bool:
         """Wait until a call returns or finishes. Returns False on timeout."""
         self._progress.clear()

@@ -32,6 +32,8 @@ CHECK_INTERVAL_MS = 500
 HEDGE_DELAY_MIN_MS = 150
 MOVE_BACKOFF_FACTOR = 4
 """Each move multiplies the hedge delay, because a check may be late behind a large event that must arrive somewhere."""
+BACKLOG_MIN_BYTES = 64 << 10
+"""If this much arrives during a check, the next check may be late for the same reason, so the delay stays as it is."""
 
 
 class CheckedWatch(Protocol):
@@ -57,6 +59,7 @@ class WatchCheck:
         """The ID of the check in flight, or 0. Its retry has the same ID."""
         self._started_at = now_ms()
         """When the last check was sent, or else the first watch arrived."""
+        self._received_bytes_at_start = 0
         self._latency_ms = 0.0
         """How long the last successful check took."""
         self._hedge_at = math.inf
@@ -99,7 +102,8 @@ class WatchCheck:
             return
         if reply[wire.REPLY_REQUEST_ID] == self._check_id:
             self._latency_ms = now - self._started_at
-            self._connections.move_count = 0
+            if self._connection.received_bytes - self._received_bytes_at_start < BACKLOG_MIN_BYTES:
+                self._connections.move_count = 0
             self._endpoints.record_up_to_date(self._address, self._started_at)
             self._abandon()
         elif reply[wire.REPLY_REQUEST_ID] == self._heartbeat_id:
@@ -139,6 +143,7 @@ class WatchCheck:
 
         next_request_id = self._connections.session.next_request_id
         self._check_id = next_request_id()
+        self._received_bytes_at_start = self._connection.received_bytes
         self._hedge_at = now + self._hedge_delay_ms() + self._pacing.grace_ms(now)
         self._send_check(now)
 

@@ -79,6 +79,7 @@ class WatchConnection:
         self.connected_at = math.inf
         self.events_at = -math.inf
         """When a watch last received events, behind which other responses may be waiting."""
+        self.received_bytes = 0
         self.is_closed = False
 
         self._loop = loop
@@ -201,10 +202,10 @@ class WatchConnection:
     def _receive(self) -> bool:
         """Pass on responses. Returns whether all were read."""
         receivers: dict[Receiver, None] = {}
-        received_bytes = 0
+        max_received_bytes = self.received_bytes + MAX_BYTES_PER_POLL
         try:
-            while received_bytes < MAX_BYTES_PER_POLL and (body := self.link.receive()) is not None:
-                received_bytes += len(body)
+            while self.received_bytes < max_received_bytes and (body := self.link.receive()) is not None:
+                self.received_bytes += len(body)
                 self.is_suspect = False
                 now = now_ms()
                 for reply, size_bytes in zip(unpack_replies(body), codec.measure_stream(body), strict=True):
@@ -215,7 +216,7 @@ class WatchConnection:
         finally:
             for receiver in receivers:
                 receiver.advance()
-        return received_bytes < MAX_BYTES_PER_POLL
+        return self.received_bytes < max_received_bytes
 
     def _diagnose_failure(self) -> None:
         def report(diagnosis: asyncio.Future[HandshakeFailure]) -> None:
@@ -248,7 +249,7 @@ class WatchConnections:
         self.session = session
         self.endpoints = endpoints
         self.move_count = 0
-        """How often watches have left a slow node since the last successful check."""
+        """How often watches have left a slow node since the last check that had an idle connection."""
         self.is_closed = False
         self._open_link = open_link
         self._connections: list[WatchConnection] = []

@@ -74,8 +74,9 @@ class Mirror(ManagedResource, MirrorMapping):
             Timeout: The revision was not reached within `timeout_ms` milliseconds.
         """
         self._contents.raise_if_failed()
+        mirror = self._async_resource
+        if self._contents.revision >= revision and not mirror._has_pending_calls:  # noqa: SLF001 -- internal to the client
+            return
         # A caller expects `on_change` to have seen what the mirror shows, unless it is a callback itself.
-        has_calls = self._has_on_change and not self._background_thread.is_in_callback
-        if has_calls or self._contents.revision < revision:
-            wait = self._async_resource._wait_with_calls if has_calls else self._async_resource.wait  # noqa: SLF001
-            self._background_thread.run(partial(wait, revision, timeout_ms))
+        wait = mirror.wait if self._background_thread.is_in_callback else mirror._wait_with_calls  # noqa: SLF001
+        self._background_thread.run(partial(wait, revision, timeout_ms))

@@ -111,8 +111,8 @@ class ModelLink:
             self.credit_times_by_watch[watch_id] = []
             self._reply(world.transfer_ms, watch_id, wire.FRAME_PROGRESS, 1)
 
-    def send_event(self, delay_ms, watch_id, revision):
-        self._reply(delay_ms, watch_id, wire.FRAME_EVENTS, (put_event("/a", b"1", revision),), revision, False)
+    def send_event(self, delay_ms, watch_id, revision, value=b"1"):
+        self._reply(delay_ms, watch_id, wire.FRAME_EVENTS, (put_event("/a", value, revision),), revision, False)
 
     def _reply(self, delay_ms, request_id, *result, status=0):
         reply = (wire.VERSION, request_id, status, self.world.cluster_ids[self.endpoint], 1, 1, 1, *result)
@@ -388,6 +388,16 @@ def test_long_transfer_is_not_restarted_forever(world):
     watch = world.watch()
     world.run(10_000)
     assert watch.connected
+    assert len(world.subscriptions) <= 3
+
+
+def test_backlog_on_a_narrow_link_moves_the_watches_only_at_its_start(world):
+    world.watch()
+    for _ in range(3_000):
+        world.run(TICK_MS)
+        for link in world.open_links:
+            if link.watch_ids and not any(len(body) > 100_000 for _, body in link.inbox):
+                link.send_event(2_000, link.watch_ids[0], 2, bytes(100_000))
     assert len(world.subscriptions) <= 3
 
 
