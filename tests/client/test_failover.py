@@ -122,3 +122,19 @@ def test_writes_alternating_between_two_nodes_reuse_connections(node, other_node
             run_claimed(put_beside_another_request, number)
         assert len(other_node.requests_for("put")) == 5
         assert len(node.connections) + len(other_node.connections) <= 4
+
+
+@pytest.mark.usefixtures("disabled_hedging")
+@pytest.mark.parametrize("kind", ["watch", "mirror"])
+def test_lone_writes_return_to_the_leader_after_the_last_watch(node, other_node, monkeypatch, kind):
+    monkeypatch.setattr(endpoints, "MAX_IDLE_WRITE_LATENCY_MS", math.inf)
+    with MetadataStore([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store:
+        store.put("/a", 0)
+        store._endpoints.leader_index = 1
+        with getattr(store, kind)("/b") as handle:
+            if kind == "watch":
+                handle.changes(0)
+            store.put("/a", 1)
+        assert not other_node.requests_for("put")
+        store.put("/a", 2)
+        assert len(other_node.requests_for("put")) == 1

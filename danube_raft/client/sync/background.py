@@ -1,17 +1,16 @@
 """The background thread that maintains a synchronous client's watches, mirrors, leases, locks and other handles.
 
 Background work is implemented once, for asyncio. This thread therefore runs an event loop with an asyncio client that
-has the same access keys. The two clients share their endpoints and their newest seen revision, so a
-request never returns older data than the application has already read from a mirror.
+has the same access keys. The two clients share their endpoints and their newest seen revision, so a request never
+returns older data than the application has already read from a mirror.
 
 The thread starts on first use, and all other requests bypass it. It exits when the client is closed, or when its
-asyncio client is garbage-collected. Only the synchronous client and its connections, mirrors, leases and locks refer to
-that client.
+asyncio client is garbage-collected. Only the synchronous client and its handles refer to that client.
 
 Callers take no lock, because a signal handler may interrupt a caller anywhere and use the thread itself. They
 start, stop and wake the thread in shielded code (`runtime/shield.py`), because asyncio is not safe against interrupts.
 
-No code of the application runs in this thread (`runtime/callback_thread.py`), so nothing can delay a lease renewal.
+Callbacks run in other threads (`runtime/callback_thread.py`), so they cannot delay a lease renewal.
 
 The thread does not run in a forked process, or during interpreter shutdown, when Python stops threads before it
 collects the remaining objects. If one of those objects closes a lease, the lease is revoked without the thread.
@@ -148,8 +147,10 @@ class BackgroundThread:
             if pool.background is None:
                 pool.check_usable()
                 pool.background = BackgroundThread(pool)
-        pool.register(pool.background)
         assert isinstance(pool.background, BackgroundThread)
+        if pool.owner.closed:
+            # Another thread is closing the client, and may have missed the thread.
+            pool.background.close()
         return pool.background
 
     @property
@@ -164,6 +165,11 @@ class BackgroundThread:
     def is_usable(self) -> bool:
         """Whether the thread runs, and belongs to this process."""
         return not self._stopped and not self.owner.is_forked and not sys.is_finalizing()
+
+    @property
+    def has_handles(self) -> bool:
+        """Whether a mirror, lock or other handle is following changes."""
+        return bool(self._pool._open_handles)
 
     @property
     def is_in_callback(self) -> bool:

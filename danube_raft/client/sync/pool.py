@@ -49,14 +49,18 @@ Sharing costs CPU time with 8 threads, and saves it with 16.
 
 
 class Closeable(Protocol):
-    """A watch or handle."""
+    """A watch, or the background thread."""
 
     def close(self) -> None:
-        """Close the watch or handle. Idempotent and thread-safe."""
+        """Close it. Idempotent and thread-safe."""
 
 
 class Background(Closeable, Protocol):
     """The background thread."""
+
+    @property
+    def has_handles(self) -> bool:
+        """Whether a mirror, lock or other handle is following changes."""
 
     def finish_callbacks(self) -> None:
         """Wait for the callbacks, which may still send requests."""
@@ -85,7 +89,7 @@ class Pool:
         may take it."""
         self._discovery_lock = ClaimLock()
         self._open_handles: dict[Closeable, None] = {}
-        """The client's open watches and handles."""
+        """The client's open watches."""
 
         self._channels: list[Channel] = []
         self._idle_channels: dict[Channel, None] = {}
@@ -168,7 +172,8 @@ class Pool:
         call = None
         try:
             in_flight_count = self._admit_request(claim, started_at + timeout_ms - now_ms())
-            is_client_idle = in_flight_count == 1 and not self._open_handles
+            has_handles = self._open_handles or (self.background is not None and self.background.has_handles)
+            is_client_idle = in_flight_count == 1 and not has_handles
             call = Call(
                 self.session,
                 endpoints,
@@ -268,14 +273,14 @@ class Pool:
         return self._shared_channel
 
     def register(self, handle: Closeable) -> None:
-        """Record a watch or handle, so that the store closes it."""
+        """Record a watch, so that the store closes it."""
         self._open_handles[handle] = None
         if self.owner.closed:
             # Another thread is closing the client, and may have missed this object.
             handle.close()
 
     def unregister(self, handle: Closeable) -> None:
-        """Forget a watch or handle, which is closed."""
+        """Forget a watch, which is closed."""
         self._open_handles.pop(handle, None)
 
     def close(self) -> None:
@@ -296,6 +301,8 @@ class Pool:
         # Iterate over a snapshot, because other threads may close these objects concurrently.
         for handle in list(self._open_handles):
             handle.close()
+        if self.background is not None:
+            self.background.close()
         self._close_if_unused()
 
     def _close_if_unused(self) -> None:
