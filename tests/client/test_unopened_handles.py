@@ -30,7 +30,7 @@ HANDLES = {
     "Lock": lambda store: store.lock("/lock", ttl_ms=TTL_MS),
     "campaign": lambda store: store.election("/lock").campaign("me", ttl_ms=TTL_MS),
 }
-NEED_NO_OPENING = {"MetadataStore", "Watch", "LeadershipHandle", "Election"}
+NEED_NO_OPENING = {"MetadataStore", "Watch", "LeadershipHandle", "Election", "Observer"}
 """These start when they are created or first used."""
 LIFECYCLE_MEMBERS = {"open", "close", "aclose"}
 
@@ -58,6 +58,7 @@ LEASE_OPERATORS = [int, operator.index]
 STORE_CALLS_WITH_LEASE = {
     "put": lambda lease: (("/a", 1), {"lease": lease}),
     "compare_and_swap": lambda lease: (("/a", None, 1), {"lease": lease}),
+    "update": lambda lease: (("/a", str), {"lease": lease}),
     "put_many": lambda lease: (({"/a": 1},), {"lease": lease}),
     "lease_grant": lambda lease: ((TTL_MS,), {"lease": lease}),
     "try_lock": lambda lease: (("/a", lease), {}),
