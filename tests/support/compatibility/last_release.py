@@ -54,10 +54,18 @@ EXCEPTIONS = {
         ),
         "tests/client/test_error_tree.py": "it forbids a second base class of an error",
         "tests/client/test_update.py::test_update_matches_model": "it recreates an expired key as a permanent key",
-    }
-    | {
-        "tests/client/test_update.py::test_update_matches_model": "it recreates a leased key, which has a step",
-        "tests/client/test_error_tree.py::test_docstring_tree": "it forbids a second base class of Timeout",
+        "tests/client/test_unopened_handles.py::test_tables_cover": "it forbids new handles and arguments",
+        "tests/client/test_mirror.py::test_blocking_call_in_on_change": "it forbids a callback to open a lease",
+        **{
+            f"tests/client/test_misbehaving_callbacks.py::{name}": "it requires a callback to block the client"
+            for name in ("test_lost_lock_error_names_slow_on_change", "test_mirror_wait_times_out_despite_blocked")
+        },
+        "tests/client/sync/test_interrupts.py::test_interrupted_leadership_handle": (
+            "it counts the client's background thread as a leak of the handle"
+        ),
+        "tests/client/test_descriptor_shortage.py::test_real_limit_is_logged": (
+            "it starts a first watch with five free descriptors, and expects a log record besides Overloaded"
+        ),
     }
 }
 """By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,
