@@ -1,4 +1,4 @@
-"""Checks of the recipes' arguments. Each raises `InvalidArgument`."""
+"""Checks of the recipes' arguments. Each raises `InvalidArgument`, unless it states another error."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def check_integer(argument_name: str, value: int, minimum: int) -> None:
 
 
 def check_client(store: object, client_class: type) -> None:
-    """Require the right kind of client, because a synchronous recipe would never await the requests of the other."""
+    """Require the matching kind of client, because a synchronous recipe would never await the requests of the other."""
     if not isinstance(store, client_class):
         raise InvalidArgument(
             f"this recipe needs a client of type {client_class.__name__}, not {type(store).__name__}: "

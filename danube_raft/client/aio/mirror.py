@@ -307,7 +307,9 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
         if on_change is not None:
             self._on_change = Subscriber(on_change, self._busy_subscribers, self._callback_gates, is_cancellable=True)
         self._is_awaited_by_callback = False
+        """Whether a callback has ever waited for the mirror, in which case a pause could deadlock."""
         self._is_call_stuck = False
+        """Whether the pending plain calls have stopped returning. The contents then keep following the cluster."""
 
     async def aclose(self) -> None:
         """Close the mirror, after up to 5 s for `on_change`. In a forked process, this does nothing."""
@@ -398,6 +400,7 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
         self._notify_on_change(changes)
 
     async def _keep_pace(self, on_change: Subscriber[list[Event]]) -> None:
+        """Wait until a plain `on_change` is within MAX_UNRETURNED_CALLS of the mirror."""
         while on_change.has_unreturned_calls(MAX_UNRETURNED_CALLS):
             if self._is_call_stuck or self._is_awaited_by_callback:
                 return

@@ -105,8 +105,11 @@ class WatchStream:
             self._raise_if_failed(error)
 
             self.passed_revision = passed_revision
-            if (up_to is not None and passed_revision >= up_to) or (has_waited and now_ms() >= wait_until):
+            if up_to is not None and passed_revision >= up_to:
                 return
+            if has_waited and now_ms() >= wait_until:
+                return
+
             if up_to is not None:
                 self._call_in_loop(self._expedite_progress)
             elif not self._is_started:
@@ -150,9 +153,12 @@ class WatchStream:
     def try_move(self, address: str, cluster_id: int, compaction_revision: int) -> bool:
         """See `CheckedWatch`."""
         protocol = self.protocol
-        has_position = cluster_id == protocol.cluster_id and max(1, protocol.next_revision - 1) >= compaction_revision
-        if not has_position or not protocol.connected or address not in self._endpoints.addresses:
+        if not protocol.connected or address not in self._endpoints.addresses:
             return False
+        last_revision = max(1, protocol.next_revision - 1)
+        if cluster_id != protocol.cluster_id or last_revision < compaction_revision:
+            return False
+
         self._endpoint_index = self._endpoints.addresses.index(address)
         self._leave()
         protocol.begin_move(now_ms())

@@ -190,8 +190,10 @@ def put(
 
 def check_ttl_choice(method_name: str, lease: SupportsIndex, keep_lease: bool | None) -> None:
     """Raise InvalidArgument if a write that has `ttl_ms` also names or keeps a lease."""
-    if keep_lease or lease_id(lease):
-        raise InvalidArgument(f"{method_name} takes ttl_ms or {'keep_lease=True' if keep_lease else 'lease'}, not both")
+    if keep_lease:
+        raise InvalidArgument(f"{method_name} takes ttl_ms or keep_lease=True, not both")
+    if lease_id(lease):
+        raise InvalidArgument(f"{method_name} takes ttl_ms or lease, not both")
 
 
 def put_with_ttl(codec: Codec, key: str | bytes, value: Any, ttl_ms: int, prev: bool) -> Request[PutResult]:

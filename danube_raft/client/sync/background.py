@@ -123,17 +123,18 @@ class BackgroundThread:
 
         self._callback_threads: list[CallbackThread] = []
         try:
-            for _ in CallbackRunners._fields:
-                self._callback_threads.append(_start_callback_thread())
+            self._default_callback_thread = self._add_callback_thread()
+            lease_callback_thread = self._add_callback_thread()
             self._thread = start_loop_thread("danube-raft-background", self._run_until_stopped, self._on_exit)
         except RuntimeError as error:
             # The process has too many threads, or is shutting down.
             self._on_exit()
             raise Rejected(f"cannot start the thread for watches, mirrors, leases and locks: {error}") from None
+
         self._loop = self._thread.loop
         self._pool.channel.loop = self._loop
         self._watch_connections = self._pool.get_watch_connections()
-        set_callback_runners(self._loop, CallbackRunners(*self._callback_threads))
+        set_callback_runners(self._loop, CallbackRunners(self._default_callback_thread, lease_callback_thread))
         self._loop.set_exception_handler(_log_error)
 
         self._async_store_ref = weakref.ref(async_store)
@@ -209,7 +210,7 @@ class BackgroundThread:
 
     def run_callback_coroutine(self, coroutine: Coroutine[Any, Any, object]) -> None:
         """Run the coroutine of a request's callback, and wait for it."""
-        callback_thread = self._callback_threads[0]
+        callback_thread = self._default_callback_thread
         if callback_thread.is_in_coroutine:
             coroutine.close()
             raise Rejected("an async callback cannot wait for another async callback: use asyncio.to_thread")
@@ -283,6 +284,12 @@ class BackgroundThread:
     def _call_soon(self, callback: Callable[[], None]) -> bool:
         """Schedule a callback in the thread. Returns False if its event loop is closed."""
         return call_soon_threadsafe(self._loop, callback)
+
+    def _add_callback_thread(self) -> CallbackThread:
+        """Start a thread that `_on_exit` stops."""
+        thread = _start_callback_thread()
+        self._callback_threads.append(thread)
+        return thread
 
     def _on_exit(self) -> None:
         for thread in self._callback_threads:

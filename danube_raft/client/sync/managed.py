@@ -35,7 +35,8 @@ class ManagedResource:
 
     _is_contended = False
     """Whether `open` may have to wait for another holder."""
-    _has_callbacks = False
+    _has_on_change = False
+    _has_listeners = False
 
     def __init__(
         self,
@@ -70,7 +71,7 @@ class ManagedResource:
         """
         self._background_thread.owner.check_process()
         run_shielded(self._async_resource.add_listener, listener)
-        self._has_callbacks = True
+        self._has_listeners = True
         self._cancel_finalizer()
 
     def open(self) -> Self:
@@ -83,7 +84,12 @@ class ManagedResource:
             InvalidArgument: An ordinary key blocks a lock, such as `/orders/1001` for the name `/orders`.
             Rejected: The object has been opened before, or another thread is opening it.
         """
-        self._check_can_open()
+        if self._has_on_change and self._background_thread.is_in_callback:
+            raise Rejected(
+                "a callback cannot open a mirror with on_change, whose first call would wait for that callback: "
+                "open it in another thread"
+            )
+
         attempt = _OpenAttempt(self._async_resource)
         abandon = partial(self._background_thread.run_cleanup, attempt.abandon, should_wait=False)
         with_block = enter_block(self, abandon)
@@ -107,7 +113,9 @@ class ManagedResource:
     def close(self) -> None:
         """Close the object and stop its background work."""
         # The close waits for the object's callbacks, which could be queued behind the caller.
-        should_wait = not (self._background_thread.is_in_callback and self._has_callbacks)
+        has_callbacks = self._has_listeners or self._has_on_change
+        should_wait = not (has_callbacks and self._background_thread.is_in_callback)
+
         close = partial(self._background_thread.run_cleanup, self._async_resource.aclose, should_wait)
         run_with_cleanup_on_error(close, self._schedule_close)
         self._cancel_finalizer()
@@ -121,9 +129,6 @@ class ManagedResource:
     ) -> None:
         self._async_resource._stop_callbacks_on_error(exc_type)  # noqa: SLF001 -- internal to the client
         self.close()
-
-    def _check_can_open(self) -> None:
-        """Raise Rejected if the caller would deadlock."""
 
     def _cancel_finalizer(self) -> None:
         if self._finalizer is not None:

@@ -11,7 +11,6 @@ from danube_raft.client.record import Event
 from danube_raft.client.runtime.shield import release_in_thread_after_gc
 from danube_raft.client.sync.managed import ManagedResource
 from danube_raft.client.sync.requests import StoreBase
-from danube_raft.errors import Rejected
 
 if TYPE_CHECKING:
     from danube_raft.client.aio.mirror import AsyncMirror
@@ -58,14 +57,6 @@ class Mirror(ManagedResource, MirrorMapping):
         release_in_thread_after_gc(self, self._async_resource)
         MirrorMapping.__init__(self, self._async_resource.contents)
         self._has_on_change = on_change is not None
-        self._has_callbacks = self._has_on_change
-
-    def _check_can_open(self) -> None:
-        if self._has_on_change and self._background_thread.is_in_callback:
-            raise Rejected(
-                "a callback cannot open a mirror with on_change, whose first call would wait for that callback: "
-                "open it in another thread"
-            )
 
     def wait(self, revision: int, timeout_ms: int = 5_000) -> None:
         """Wait until the mirror has reached `revision`, for example to read your own write.

@@ -24,5 +24,5 @@ async def run_handler(handler: Callable[[], object]) -> None:
         task = asyncio.current_task()
         if task is None or task.cancelling():
             raise
-        raise RuntimeError("the handler has awaited something that was cancelled") from error
+        raise RuntimeError("the handler awaited a cancelled task or future") from error
     check_handler_result(result)
