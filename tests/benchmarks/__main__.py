@@ -5,6 +5,7 @@
     scripts/bench bulk                     a million keys through put_many and get_many
     scripts/bench bursts                   bursts that the release serves are still served; has its own --help
     scripts/bench cpu-cost                 CPU time of Kubernetes' requests and of a start, on one node and one etcd
+    scripts/bench features                 every feature through every interface, beside etcd; has its own --help
     scripts/bench fleet                    thousands of idle clients, which all return at once; has its own --help
     scripts/bench heavy-user               the heaviest form of every operation beside a light user; has its own --help
     scripts/bench idle-memory              the memory of an empty, idle member of danube-raft and of etcd
@@ -42,6 +43,7 @@ from tests.benchmarks.bulk import bulk
 from tests.benchmarks.cpu_cost import CPU_ROWS, cpu_cost, put_rate
 from tests.benchmarks.danube_cluster import DanubeCluster
 from tests.benchmarks.etcd_cluster import EtcdCluster
+from tests.benchmarks.features import command as features
 from tests.benchmarks.fleet import command as fleet
 from tests.benchmarks.guarantees import GuaranteeViolation
 from tests.benchmarks.heavy_user import command as heavy_user
@@ -81,6 +83,15 @@ NAMED_SCENARIOS: dict[str, Callable[..., Iterator[Measurement | str]]] = {
     "upgrade": upgrade,
 }
 """Scenarios that run only if they are named. Most of them check guarantees under load."""
+SUBCOMMANDS = {
+    "bursts": bursts.main,
+    "features": features.main,
+    "fleet": fleet.main,
+    "heavy-user": heavy_user.main,
+    "sick-node": sick_node.main,
+    "spike": spike.main,
+}
+"""Benchmarks that parse their own options."""
 
 
 def _build_parser() -> argparse.ArgumentParser:
@@ -90,6 +101,7 @@ def _build_parser() -> argparse.ArgumentParser:
         epilog=f"""Scenarios: {", ".join(SCENARIOS)}.
             Scenarios that run only if named: {", ".join(NAMED_SCENARIOS)}.
             With --compare: {", ".join(comparison.CASES)}.
+            For every feature through every interface, see scripts/bench features --help.
             For thousands of clients, see scripts/bench fleet --help.
             For a user who sends the heaviest form of each operation, see scripts/bench heavy-user --help.
             For slow disks, links and CPUs, see scripts/bench sick-node --help.""",
@@ -197,16 +209,8 @@ def _validate_options(parser: argparse.ArgumentParser, options: argparse.Namespa
 
 def main() -> int:
     """Run the command, and return its exit code."""
-    if sys.argv[1:2] == ["sick-node"]:
-        return sick_node.main(sys.argv[2:])
-    if sys.argv[1:2] == ["spike"]:
-        return spike.main(sys.argv[2:])
-    if sys.argv[1:2] == ["bursts"]:
-        return bursts.main(sys.argv[2:])
-    if sys.argv[1:2] == ["fleet"]:
-        return fleet.main(sys.argv[2:])
-    if sys.argv[1:2] == ["heavy-user"]:
-        return heavy_user.main(sys.argv[2:])
+    if len(sys.argv) > 1 and sys.argv[1] in SUBCOMMANDS:
+        return SUBCOMMANDS[sys.argv[1]](sys.argv[2:])
     parser = _build_parser()
     options = parser.parse_args()
     if options.rounds is None:

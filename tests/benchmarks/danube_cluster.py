@@ -50,7 +50,8 @@ class DanubeCluster(System):
     def _configure(self, node: ClusterNode) -> None:
         use_checkout(node, self.tree)
 
-    def _processes(self) -> list[psutil.Process]:
+    def processes(self) -> list[psutil.Process]:
+        """See System."""
         return [process for node in self.cluster.nodes for process in node.processes()]
 
     def count_snapshots(self) -> int:

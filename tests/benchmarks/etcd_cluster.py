@@ -26,7 +26,8 @@ class EtcdCluster(System):
         self._stack.enter_context(hosts).start(self._program)
         self.await_leader()
 
-    def _processes(self) -> list[psutil.Process]:
+    def processes(self) -> list[psutil.Process]:
+        """See System."""
         return [psutil.Process(host.process.pid) for host in self._hosts]
 
     def await_leader(self) -> int:

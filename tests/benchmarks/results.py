@@ -8,7 +8,7 @@ import platform
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -93,11 +93,15 @@ class Results:
     def add(self, run: Run, label: str) -> None:
         """Add a run, and print it on standard error after `label`."""
         run = run._replace(figures={name: round(value, 3) for name, value in run.figures.items()})
-        self.runs.append(run)
         summary = ", ".join(f"{name} {value:,.5g}" for name, value in run.figures.items())
         print(f"{label}, {run.case}, {run.system}: {summary or 'failed'}", file=sys.stderr, flush=True)
+        self.extend([run])
+
+    def extend(self, runs: Iterable[Run]) -> None:
+        """Add runs without printing them."""
+        self.runs.extend(runs)
         if self._path is not None:
-            runs = ",\n".join(json.dumps(each._asdict()) for each in self.runs)
+            lines = ",\n".join(json.dumps(each._asdict()) for each in self.runs)
             temporary = self._path.with_suffix(".tmp")
-            temporary.write_text(f'{{"conditions": {json.dumps(self.conditions)},\n"runs": [\n{runs}\n]}}\n')
+            temporary.write_text(f'{{"conditions": {json.dumps(self.conditions)},\n"runs": [\n{lines}\n]}}\n')
             temporary.replace(self._path)

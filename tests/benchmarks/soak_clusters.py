@@ -132,7 +132,7 @@ class AgingEtcd(AgingCluster, EtcdCluster):
 
     def list_processes(self, node: int) -> list[psutil.Process]:
         """See AgingCluster."""
-        return [self._processes()[node]]
+        return [self.processes()[node]]
 
     def get_data_dir(self, node: int) -> Path:
         """See AgingCluster."""

@@ -126,7 +126,7 @@ class System(abc.ABC):
 
     def cpu_s(self) -> float:
         """The CPU time of all nodes so far, including child processes that write or wrote snapshots."""
-        return sum_cpu_s(self._processes())
+        return sum_cpu_s(self.processes())
 
     def emulation_cpu_s(self) -> float:
         """The CPU time so far of the proxy, and of this process, which completes the emulated fsyncs."""
@@ -141,7 +141,7 @@ class System(abc.ABC):
         """Start the nodes, register their cleanup in `_stack`, and wait for a leader."""
 
     @abc.abstractmethod
-    def _processes(self) -> list[psutil.Process]:
+    def processes(self) -> list[psutil.Process]:
         """The processes of all nodes."""
 
     @abc.abstractmethod
