@@ -6,10 +6,12 @@ Two interfaces with the same command for etcd share that driver, and its measure
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from tests.benchmarks import build
+from tests.benchmarks.systems import ETCD
 
 Command = list[str | Path]
 
@@ -26,7 +28,17 @@ def _go_command(_store: str, _tree: Path) -> Command:
     return [build.build_go_program("features")]
 
 
+def _python_command(interface: str, store: str, tree: Path) -> Command:
+    driver = Path(__file__).parent / "python_drivers" / "driver.py"
+    if store == ETCD:
+        return [build.python_with_etcd_client(), driver, "asyncio" if interface == "asyncio" else "python"]
+    return [build.python_for_checkout(tree), driver, interface]
+
+
 GO = Interface(_go_command, uses_etcd_port=True)
 INTERFACES = {
     "go": GO,
+    "asyncio": Interface(partial(_python_command, "asyncio")),
+    "python": Interface(partial(_python_command, "python")),
+    "req": Interface(partial(_python_command, "req")),
 }
