@@ -399,7 +399,8 @@ class Machine(ReplicatedState):
             else:
                 old_record = self.history.records.get(record[KEY])
                 old_lease = 0 if old_record is None else old_record[LEASE]
-                self.leases.move_key_between_leases(record[KEY], old_lease, record[LEASE])
+                if old_lease or record[LEASE]:
+                    self.leases.move_key_between_leases(record[KEY], old_lease, record[LEASE])
                 self.history.put(old_record, record)
         return TxnResult(succeeded, results)
 

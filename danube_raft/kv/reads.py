@@ -32,11 +32,12 @@ from danube_raft.kv.spans import Span, contains, prefix_span
 from danube_raft.kv.transaction import ReadTxnDraft
 from danube_raft.wire import codec
 from danube_raft.wire import key_operations as key_ops
-from danube_raft.wire.byte_key import AnyKey, key_bytes, next_key, to_key
+from danube_raft.wire.byte_key import AnyKey, key_bytes, key_size, next_key, to_key
 from danube_raft.wire.client import Request, parse_operation, replace_operation
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import Operation, ResultT
-from danube_raft.wire.records import KEY, VALUE, VERSION
+from danube_raft.wire.protobuf_records import RANGE_RECORDS_FIELD, encode_in_chunks
+from danube_raft.wire.records import KEY, MOD_REVISION, VALUE, VERSION
 from danube_raft.wire.transactions import ReadTxnOp, count_branch_items
 
 
@@ -103,30 +104,36 @@ def read_page(history: History, query: RangeQuery, page_limits: PageLimits, keys
     max_records = min(page_limits.max_records, query.limit) if query.limit else page_limits.max_records
     max_visited_keys = page_limits.max_visited_keys
     max_bytes = page_limits.max_bytes
-    is_current_revision = revision == history.revision
-    live_records = history.records
+    find_current_record = history.records.get
 
     records: list[Record] = []
     keys_visited = 0
     page_bytes = 0
     token = None
     for keys_visited, key in enumerate(keys, 1):
-        record = live_records[key] if is_current_revision else history.record_at(key, revision)
         if keys_visited > max_visited_keys:
             token = _encode_token(revision, key, query.reverse)
             break
-        if record is None:
-            continue
+        # The common cases of `record_at` and `wire_bytes` are inlined, which halves the cost of a record.
+        record = find_current_record(key)
+        if record is None or record[MOD_REVISION] > revision:
+            record = history.record_at(key, revision)
+            if record is None:
+                continue
 
+        record_bytes = WIRE_OVERHEAD_BYTES + (len(key) if key.isascii() else key_size(key))
         if keys_only:
             record = without_value(record)
-        elif not record[VALUE]:
+        elif value := record[VALUE]:
+            record_bytes += len(value)
+        else:
             record = client_view(history, record)
-        page_bytes_with_record = page_bytes + wire_bytes(record)
-        if records and (page_bytes_with_record > max_bytes or len(records) >= max_records):
+            record_bytes = wire_bytes(record)
+
+        if (page_bytes + record_bytes > max_bytes or len(records) >= max_records) and records:
             token = _encode_token(revision, key, query.reverse)
             break
-        page_bytes = page_bytes_with_record
+        page_bytes += record_bytes
         records.append(record)
     return ReadPage(records, token, revision, len(records), keys_visited, page_bytes)
 
@@ -282,7 +289,7 @@ def _range(history: History, op: key_ops.RangeOp, page_limits: PageLimits) -> Re
         page = count_page(history, query, page_limits)
     elif op.max_bytes is None:
         page = read_page(history, query, page_limits, op.keys_only)
-    elif _has_too_many_keys(history, query, op.max_bytes // WIRE_OVERHEAD_BYTES):
+    elif _has_too_many_keys(history, query, min(op.max_bytes // WIRE_OVERHEAD_BYTES, page_limits.max_records)):
         return NO_RESULT, 1, 0, None
     else:
         if op.max_bytes < page_limits.max_bytes:
@@ -296,7 +303,9 @@ def _range(history: History, op: key_ops.RangeOp, page_limits: PageLimits) -> Re
     if op.total and (op.token is not None or page.token is not None):
         total, work_units = count_keys_at(history, query.span, page.revision, page_limits.max_count_keys)
         page = page._replace(keys_visited=page.keys_visited + work_units)
-    result = key_ops.RangePageResult(page.records, page.token, page.revision, page.count, total)
+    records = () if op.as_protobuf else page.records
+    chunks = list(encode_in_chunks(RANGE_RECORDS_FIELD, page.records)) if op.as_protobuf else ()
+    result = key_ops.RangePageResult(records, page.token, page.revision, page.count, total, chunks)
     return _to_read_outcome(page, op, result)
 
 

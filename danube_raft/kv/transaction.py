@@ -32,7 +32,7 @@ from danube_raft.wire import features
 from danube_raft.wire import key_operations as key_ops
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, prefix_end, prefix_range
-from danube_raft.wire.codec import WireArray
+from danube_raft.wire.codec import WireArray, new_tuple
 from danube_raft.wire.declarations import OMITTED, Handlers, RemovedResult
 from danube_raft.wire.limits import (
     DEFAULT_MAX_REQUEST_BYTES,
@@ -223,6 +223,8 @@ class TxnDraft:
         self._new_counter_value = new_counter_value
 
         self._max_records, self._max_bytes = read_limits(feature_level)
+        self._max_result_bytes = MAX_INTEGER
+        """The limit that a read asks for. It exempts no record."""
         self.records_visited = 0
         self.bytes_returned = 0
         self._has_large_limits = feature_level >= features.LARGE_REQUESTS
@@ -320,7 +322,7 @@ class TxnDraft:
         if drops_lease_unasked and self._feature_level >= features.LEASE_PROTECTION:
             raise leased_key_error(key)
         previous_record = self._prepare_record_for_result(old_record) if step.prev and old_record is not None else None
-        return key_ops.PutOpResult(self._revision, record[VERSION], previous_record)
+        return new_tuple(key_ops.PutOpResult, (self._revision, record[VERSION], previous_record))
 
     @key_ops.DeleteOp.handler(_handlers)
     def _delete(self, step: key_ops.DeleteOp) -> key_ops.DeleteResult:
@@ -427,7 +429,7 @@ class TxnDraft:
     @GetStep.handler(_handlers)
     def _get(self, step: GetStep) -> key_ops.GetResult:
         record = self._current_record(step.key)
-        return key_ops.GetResult(None if record is None else self._prepare_record_for_result(record))
+        return new_tuple(key_ops.GetResult, (record and self._prepare_record_for_result(record),))
 
     @RangeStep.handler(_handlers)
     def _range(self, step: RangeStep) -> RangeStepResult:
@@ -577,7 +579,7 @@ class TxnDraft:
     def _prepare_record_for_result(self, record: Record) -> Record:
         """Prepare a record for a result, and charge it to the read limit."""
         self._consume_read_budget(wire_bytes(record))
-        return self._to_client_visible_record(record)
+        return record if record[VALUE] else self._to_client_visible_record(record)
 
     def _to_client_visible_record(self, record: Record) -> Record:
         """Apply `client_view` from feature level 3 on. Sessions cache results, so they must match 0.2.0 below that."""
@@ -605,7 +607,11 @@ class TxnDraft:
         if self.records_visited > self._progress_report_threshold:
             self._progress_report_threshold = self.records_visited + PROGRESS_INTERVAL_KEYS
             self._history.report_progress()
-        if self.records_visited > self._max_records or self.bytes_returned - self._exempt_bytes > self._max_bytes:
+        if (
+            self.records_visited > self._max_records
+            or self.bytes_returned - self._exempt_bytes > self._max_bytes
+            or self.bytes_returned > self._max_result_bytes
+        ):
             raise RequestTooLarge(READ_LIMIT_MESSAGE)
 
 
@@ -620,15 +626,10 @@ class ReadTxnDraft(TxnDraft):
         super().__init__(history, FEATURE_LEVEL, 0, lock_index=lock_index)
         if max_bytes is not None:
             self._max_records = min(self._max_records, max_bytes // WIRE_OVERHEAD_BYTES)
+            self._max_result_bytes = max_bytes
         self.sorted_value_bytes = 0
         """Comparing large values takes time that `records_visited` does not show."""
         self._max_count_keys = max_count_keys
-        self._max_result_bytes = max_bytes or MAX_INTEGER
-
-    def _consume_read_budget(self, size: int, records: int = 1) -> None:
-        super()._consume_read_budget(size, records)
-        if self.bytes_returned > self._max_result_bytes:
-            raise RequestTooLarge(READ_LIMIT_MESSAGE)
 
     def _sort(self, step: RangeStep, matches: Iterator[Record], limit: int) -> list[Record]:
         if step.order != "value":

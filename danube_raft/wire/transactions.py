@@ -28,6 +28,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import cache
 from itertools import chain
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
@@ -88,6 +89,8 @@ TXN: Final = "txn"
 TXN_OPERATION_NAMES: Final = (TXN, "read_txn")
 STEP_NAME: Final = 0
 """The index of the name in a `WireStep`."""
+_STEP_KEY: Final = 1
+"""The index of the key or counter in each of the `SINGLE_KEY_STEPS`."""
 
 Branch: TypeAlias = tuple[WireStep, ...]
 
@@ -360,15 +363,23 @@ def check_branch(arg_name: str, value: Any) -> Any:
         return canonical_branch
     if count_branch_items(branch) > MAX_NESTED_TXN_STEPS:
         raise TooManyOperations(f"{arg_name} has more than {MAX_NESTED_TXN_STEPS} items, including nested ones")
-    if _WriteSet(branch).has_invalid_overlap():
+    if not _has_only_distinct_keys(branch) and _WriteSet(branch).has_invalid_overlap():
         raise DuplicateKey(f"{arg_name} writes the same key twice, or puts a key and also deletes it")
     return canonical_branch
+
+
+def _has_only_distinct_keys(branch: Sequence[WireArray]) -> bool:
+    """Whether each step names one key or counter of its own, as in most branches. Then no writes overlap."""
+    return len({step[_STEP_KEY] for step in branch if step[STEP_NAME] in SINGLE_KEY_STEPS}) == len(branch)
 
 
 def check_read_only_branch(arg_name: str, value: Any) -> Any:
     """The steps of a branch that writes nothing."""
     canonical_branch = check_branch(arg_name, value)
-    if any(step.declaration.kind != READ and not isinstance(step, TxnOp) for step in walk_steps(value)):
+    step_names = {step[STEP_NAME] for step in value}
+    if TXN in step_names:
+        step_names = {step.declaration.name for step in walk_steps(value)} - {TXN}
+    if any(STEPS[name].kind != READ for name in step_names):
         raise InvalidArgument(f"{arg_name} must not contain a write")
     return canonical_branch
 
@@ -389,18 +400,30 @@ def _check_step(arg_name: str, step: Any, depth: int) -> Any:
             f"{arg_name} must be a list of [step, argument…]; a step is one of {', '.join((*STEPS, TXN))}"
         )
 
-    step_arguments = step[1:]
-    if not declaration.min_arguments <= len(step_arguments) <= declaration.max_arguments:
+    argument_count = len(step) - 1
+    if not declaration.min_arguments <= argument_count <= declaration.max_arguments:
         raise InvalidArgument(
             f"{step_name} in {arg_name} takes {declaration.min_arguments} to {declaration.max_arguments} arguments, "
-            f"got {len(step_arguments)}"
+            f"got {argument_count}"
         )
 
-    canonical_arguments = [
-        None if value is default else validator(f"{step_argument_name} of {step_name} in {arg_name}", value)
-        for (step_argument_name, validator, default), value in zip(declaration.checks, step_arguments, strict=False)
-    ]
-    return arguments.replace_with_canonical_items(step, [None, *canonical_arguments])
+    canonical_step = step
+    for position, name, validator, default in _list_step_checks(arg_name, declaration, argument_count):
+        value = step[position]
+        if value is not default and (canonical_value := validator(name, value)) is not None:
+            canonical_step = canonical_step[:position] + (canonical_value,) + canonical_step[position + 1 :]  # noqa: RUF005 -- faster than unpacking
+    return None if canonical_step is step else canonical_step
+
+
+@cache
+def _list_step_checks(
+    arg_name: str, declaration: Declaration, argument_count: int
+) -> tuple[tuple[int, str, arguments.Validator, Any], ...]:
+    """The position, the name for messages, the validator and the default of each argument that a step has."""
+    return tuple(
+        (position, f"{argument.name} of {declaration.name} in {arg_name}", argument.check, argument.default)
+        for position, argument in enumerate(declaration.arguments[:argument_count], 1)
+    )
 
 
 def _check_nested_txn(arg_name: str, step: WireArray, depth: int) -> Any:

@@ -145,6 +145,7 @@ def range_step(request: Any) -> RangeStep:
         min_create_revision=min_create_revision,
         max_create_revision=max_create_revision,
         total=True,
+        watchable=request.revision > 0,
     )
 
 
@@ -209,7 +210,7 @@ def has_filters(request: Any) -> bool:
 
 
 def _first_page_op(request: Any, revision: int | None, max_bytes: int | None = None) -> RangeOp:
-    """The node applies the limit only if the port neither sorts nor filters."""
+    """The node applies the limit, and encodes the records, only if the port neither sorts nor filters."""
     start, end = key_range(request)
     visits_all_keys = request.sort_target or request.count_only or has_filters(request)
     return RangeOp(
@@ -223,6 +224,7 @@ def _first_page_op(request: Any, revision: int | None, max_bytes: int | None = N
         total=True,
         watchable=request.revision > 0,
         max_bytes=max_bytes,
+        as_protobuf=not visits_all_keys,
     )
 
 
@@ -251,12 +253,14 @@ def _collect_pages(request: Any, range_op: RangeOp, reply: WireReply, held_bytes
 
     while True:
         records = [each for each in page.records if _passes_filters(request, each)] if is_filtered else page.records
-        if sorter is None:
+        if range_op.as_protobuf:
+            response.add_chunks(page.chunks)
+        elif sorter is None:
             response.add_records(records[: limit - match_count])
         else:
             sorter.add(records)
         key_count += page.key_count
-        match_count += len(records)
+        match_count += page.key_count if range_op.as_protobuf else len(records)
         if page.token is None or (sorter is None and match_count >= needed_match_count):
             break
 
@@ -365,14 +369,8 @@ def _validate_put_request(request: Any) -> None:
 def put_step(request: Any) -> PutStep:
     """The transaction step for a Put request. Raises EtcdError."""
     _validate_put_request(request)
-    return PutStep(
-        key=request.key,
-        value=request.value,
-        prev=request.prev_kv,
-        lease=to_node_lease_id(request.lease),
-        keep_value=request.ignore_value,
-        keep_lease=request.ignore_lease,
-    )
+    lease = to_node_lease_id(request.lease)
+    return PutStep(request.key, request.value, request.prev_kv, lease, request.ignore_value, request.ignore_lease)
 
 
 def delete_range_step(request: Any) -> DeleteRangeStep:

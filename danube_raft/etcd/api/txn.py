@@ -1,4 +1,4 @@
-"""Txn: translates a transaction into the node's conditions and steps, and its results back.
+"""Txn: translates a transaction into the node's conditions and steps. `txn_response.py` translates back.
 
 A transaction that only reads is served as a read. It needs no write permission, and no quorum if all its ranges are
 serializable. If it is too large for one reply of the node, the port evaluates it itself, page by page at one revision.
@@ -13,12 +13,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import Any, Final
 
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.flow import large_read_queue
-from danube_raft.etcd.api.flow.chunks import CHUNK_BYTES, ChunkedMessage
+from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.flow.large_read_queue import LONG_READ, WaitForMemory
 from danube_raft.etcd.api.flow.large_reads import (
     Reading,
@@ -41,29 +41,27 @@ from danube_raft.etcd.api.records import (
     with_header,
 )
 from danube_raft.etcd.api.request_limits import TOO_MANY_OPERATIONS, check_operation_count
+from danube_raft.etcd.api.txn_response import ResponseBuilder
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.kv.reserved import may_be_reserved
 from danube_raft.kv.transaction import record_satisfies_condition
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, STALE
 from danube_raft.wire.codec import WireArray
-from danube_raft.wire.declarations import Operation, WireStep
+from danube_raft.wire.declarations import WireStep
 from danube_raft.wire.key_operations import CompareAndSwapOp, DeleteOp, RangeOp
 from danube_raft.wire.limits import DEFAULT_MAX_TXN_STEPS, MAX_INTEGER, MAX_KEY_BYTES
-from danube_raft.wire.records import KEY, VALUE, WireRecord
+from danube_raft.wire.records import WireRecord
 from danube_raft.wire.transactions import (
     EQUAL,
     DeleteRangeStep,
     GetStep,
-    PutStep,
     RangeStep,
     RangeStepResult,
     ReadTxnOp,
     TxnOp,
-    TxnResult,
     WireCondition,
     long_condition,
     parse_condition,
-    parse_step,
     short_condition,
 )
 
@@ -128,35 +126,33 @@ def _run_swap(swap: CompareAndSwapOp, reads_on_failure: bool) -> Procedure:
 
 def _run_transaction(request: Any, max_txn_ops: int) -> Procedure:
     check_operation_count(request, max_txn_ops)
-    steps: list[Operation[Any]] = []
-    transaction = _translate_txn(request, max_txn_ops, steps)
-    read_steps = [step for step in steps if isinstance(step, (GetStep, RangeStep))]
+    translator = _Translator()
+    transaction = translator.translate(request, max_txn_ops)
 
-    if len(read_steps) == len(steps):
-        operations = (*request.success, *request.failure)
-        # etcd serves a transaction without operations as a serializable read. Here it is linearizable, because it may
-        # check a lock.
-        is_serializable = bool(operations) and all(operation.request_range.serializable for operation in operations)
-        transaction = _mark_watchable(transaction)
+    if translator.has_writes:
+        yield from wait_before_write(translator.range_steps)
+        reply = yield NodeRequest(transaction)
+    else:
         read_txn = ReadTxnOp(
             transaction.compare, transaction.then, transaction.else_, large_read_queue.SMALL_READ_BYTES
         )
-        consistency = STALE if is_serializable else LINEARIZABLE
+        consistency = STALE if _is_serializable(request) else LINEARIZABLE
         reply = yield from read_in_one_reply(read_txn, consistency)
         if not has_result(reply):
             return (yield from read_in_pages(partial(_read_txn_at, request), consistency, reply))
-    else:
-        if any(isinstance(step, RangeStep) and step.revision for step in read_steps):
-            transaction = _mark_watchable(transaction)
-        yield from wait_before_write(steps)
-        reply = yield NodeRequest(transaction)
 
     txn_response = messages.TxnResponse()
     result = TxnOp.read_result(reply[REPLY_RESULT:])
-    chunked = _ResponseBuilder(reply[REPLY_REVISION]).fill(txn_response, request, result)
+    chunked = ResponseBuilder(reply[REPLY_REVISION]).fill(txn_response, request, transaction, result)
     check_recipe_key_collision(request, txn_response)
     with_header(txn_response if chunked is None else chunked.summary, reply)
     return chunked or txn_response
+
+
+def _is_serializable(request: Any) -> bool:
+    """etcd serves a transaction without operations as a serializable read. Here it is not: it may check a lock."""
+    has_operations = bool(request.success or request.failure)
+    return has_operations and all(each.request_range.serializable for each in chain(request.success, request.failure))
 
 
 class _ReadAhead:
@@ -225,7 +221,7 @@ def _operation_step_at(revision: int, operation: Any) -> WireStep | None:
     if operation.HasField("request_txn") or operation.request_range.revision > revision:
         return None
     step = range_step(operation.request_range)
-    return step._replace(revision=step.revision or revision, watchable=step.revision is not None).to_step()
+    return step._replace(revision=step.revision or revision).to_step()
 
 
 def _compare_step_at(revision: int, compare: Any) -> WireStep:
@@ -263,34 +259,54 @@ def _compare_pages(range_op: RangeOp, holds: Callable[[WireRecord | None], bool]
         range_op = range_op._replace(token=page.token)
 
 
-def _translate_txn(request: Any, operations_left: int, steps: list[Operation[Any]]) -> TxnOp:
-    """Translate a transaction, and add the reads and writes of all its branches to `steps`.
+class _Translator:
+    """Translates a transaction, and notes what the operations of all its branches do."""
 
-    As in etcd, a nested transaction may have as many operations as the enclosing ones leave of the limit.
-    """
-    operations_left -= max(len(request.compare), len(request.success), len(request.failure))
-    if operations_left < 0:
-        raise server_error(Status.INVALID_ARGUMENT, TOO_MANY_OPERATIONS)
+    def __init__(self) -> None:
+        self.has_writes = False
+        self.range_steps: list[RangeStep | DeleteRangeStep] = []
 
-    return TxnOp(
-        compare=tuple(map(_translate_compare, request.compare)),
-        then=tuple([_translate_operation(operation, operations_left, steps) for operation in request.success]),
-        else_=tuple([_translate_operation(operation, operations_left, steps) for operation in request.failure]),
-    )
+    def translate(self, request: Any, operations_left: int) -> TxnOp:
+        """As in etcd, a nested transaction may have as many operations as the enclosing ones leave of the limit."""
+        operations_left -= max(len(request.compare), len(request.success), len(request.failure))
+        if operations_left < 0:
+            raise server_error(Status.INVALID_ARGUMENT, TOO_MANY_OPERATIONS)
 
+        return TxnOp(
+            compare=tuple(map(_translate_compare, request.compare)),
+            then=tuple([self._translate_operation(operation, operations_left) for operation in request.success]),
+            else_=tuple([self._translate_operation(operation, operations_left) for operation in request.failure]),
+        )
 
-def _mark_watchable(transaction: TxnOp) -> TxnOp:
-    """Return the transaction with the argument `watchable` in each range step."""
+    def _translate_operation(self, operation: Any, operations_left: int) -> WireStep:
+        kind = operation.WhichOneof("request")
+        if kind == "request_range":
+            return self._translate_range(operation.request_range)
+        if kind == "request_txn":
+            return self.translate(operation.request_txn, operations_left).to_step()
 
-    def mark_step(wire_step: WireStep) -> WireStep:
-        step = parse_step(wire_step)
-        if isinstance(step, TxnOp):
-            return _mark_watchable(step).to_step()
-        return step._replace(watchable=True).to_step() if isinstance(step, RangeStep) else wire_step
+        self.has_writes = True
+        if kind == "request_put":
+            return put_step(operation.request_put).to_step()
+        if kind == "request_delete_range":
+            return self._translate_delete(operation.request_delete_range)
+        raise server_error(Status.INVALID_ARGUMENT, "key not found")
 
-    then = tuple(map(mark_step, transaction.then))
-    else_ = tuple(map(mark_step, transaction.else_))
-    return transaction._replace(then=then, else_=else_)
+    def _translate_range(self, request: Any) -> WireStep:
+        if _is_plain_get(request):
+            return GetStep.declaration.name, request.key
+        check_key(request.key)
+        step = range_step(request)
+        self.range_steps.append(step)
+        return step.to_step()
+
+    def _translate_delete(self, request: Any) -> WireStep:
+        check_key(request.key)
+        if is_one_key(request):
+            return DeleteOp(key=request.key, prev=request.prev_kv).to_step()
+        step = delete_range_step(request)
+        self.range_steps.append(step)
+        return step.to_step()
 
 
 def _translate_compare(compare: Any) -> WireCondition:
@@ -319,122 +335,6 @@ def _translate_compare(compare: Any) -> WireCondition:
     return long_condition(field=field, relation=relation, key=start, end=end or b"", expected=expected)
 
 
-def _translate_operation(operation: Any, operations_left: int, steps: list[Operation[Any]]) -> WireStep:
-    kind = operation.WhichOneof("request")
-    if kind is None:
-        raise server_error(Status.INVALID_ARGUMENT, "key not found")
-    request = getattr(operation, kind)
-    if kind == "request_txn":
-        return _translate_txn(request, operations_left, steps).to_step()
-
-    check_key(request.key)
-    step: Operation[Any]
-    if kind == "request_put":
-        step = put_step(request)
-    elif kind == "request_delete_range":
-        step = DeleteOp(key=request.key, prev=request.prev_kv) if is_one_key(request) else delete_range_step(request)
-    elif _is_plain_get(request):
-        step = GetStep(key=request.key)
-    else:
-        step = range_step(request)
-    steps.append(step)
-    return step.to_step()
-
-
 def _is_plain_get(request: Any) -> bool:
-    """Whether a range reads one key and has no options. The node serves that much faster as a get."""
-    return len(request.ListFields()) == 1 and 0 < len(request.key) <= MAX_KEY_BYTES
-
-
-def _fill_records(response: Any, field_name: str, records: Sequence[WireRecord]) -> ChunkedMessage | None:
-    """Add the records to a response or, if they are a long list, return the response with the records in chunks."""
-    if len(records) > 1 and sum([len(record[KEY]) + len(record[VALUE] or b"") for record in records]) > CHUNK_BYTES:
-        chunked = ChunkedMessage(response, field_name)
-        chunked.add_records(records)
-        return chunked
-    for record in records:
-        fill_key_value(getattr(response, field_name).add(), record)
-    return None
-
-
-class _ResponseBuilder:
-    """Fills the responses to the operations. As in etcd, those before the first change report the previous revision."""
-
-    def __init__(self, revision: int) -> None:
-        self._revision = revision
-        self._headers_before_first_write: list[Any] | None = []
-        """The headers of the operations so far; None: an operation has changed a key."""
-
-    def fill(self, txn_response: Any, request: Any, result: TxnResult) -> ChunkedMessage | None:
-        """Fill the response to one transaction, which may be nested.
-
-        Long lists of records are left out. If there are any, the result is the complete response.
-        """
-        chunked_by_position: dict[int, ChunkedMessage] = {}
-        txn_response.succeeded = result.succeeded
-        txn_response.header.SetInParent()
-        branch = request.success if result.succeeded else request.failure
-
-        for operation, step_result in zip(branch, result.step_results or (), strict=True):
-            kind = operation.WhichOneof("request")
-            op_request = getattr(operation, kind)
-            response = txn_response.responses.add()
-            chunked = None
-            if kind == "request_txn":
-                chunked = self.fill(response.response_txn, op_request, TxnOp.read_result(step_result))
-            elif kind == "request_put":
-                self._set_revision(response.response_put.header, has_changed_key=True)
-                previous_record = PutStep.read_result(step_result).previous
-                if previous_record is not None:
-                    fill_key_value(response.response_put.prev_kv, previous_record)
-            elif kind == "request_delete_range":
-                chunked = self._fill_delete(response.response_delete_range, op_request, step_result)
-            elif _is_plain_get(op_request):
-                record = GetStep.read_result(step_result).record
-                records = () if record is None else (record,)
-                self._fill_range(response.response_range, op_request, RangeStepResult(records, False, len(records)))
-            else:
-                chunked = self._fill_range(response.response_range, op_request, RangeStep.read_result(step_result))
-
-            if chunked is not None:
-                element = ChunkedMessage(messages.ResponseOp(), response.WhichOneof("response"), (chunked,))
-                chunked_by_position[len(txn_response.responses) - 1] = element
-
-        if not chunked_by_position:
-            return None
-        elements = [
-            chunked_by_position.get(position) or ChunkedMessage(response)
-            for position, response in enumerate(txn_response.responses)
-        ]
-        return ChunkedMessage(messages.TxnResponse(header={}, succeeded=result.succeeded), "responses", elements)
-
-    def _fill_delete(self, response: Any, request: Any, step_result: WireArray) -> ChunkedMessage | None:
-        chunked = None
-        if is_one_key(request):
-            key_result = DeleteOp.read_result(step_result)
-            response.deleted = key_result.removed_count
-            if key_result.previous is not None:
-                fill_key_value(response.prev_kvs.add(), key_result.previous)
-        else:
-            range_result = DeleteRangeStep.read_result(step_result)
-            response.deleted = range_result.removed_count
-            chunked = _fill_records(response, "prev_kvs", range_result.previous_records or ())
-        self._set_revision(response.header, has_changed_key=response.deleted > 0)
-        return chunked
-
-    def _fill_range(self, response: Any, request: Any, result: RangeStepResult) -> ChunkedMessage | None:
-        self._set_revision(response.header, has_changed_key=False)
-        response.count = result.total
-        response.more = result.has_more and not request.count_only
-        return _fill_records(response, "kvs", () if request.count_only else result.records)
-
-    def _set_revision(self, header: Any, has_changed_key: bool) -> None:
-        header.revision = self._revision
-        if self._headers_before_first_write is None:
-            return
-        if has_changed_key:
-            for earlier_header in self._headers_before_first_write:
-                earlier_header.revision = self._revision - 1
-            self._headers_before_first_write = None
-        else:
-            self._headers_before_first_write.append(header)
+    """Whether a range reads one key, with no option but its consistency. The node serves that much faster as a get."""
+    return len(request.ListFields()) == 1 + request.serializable and 0 < len(request.key) <= MAX_KEY_BYTES

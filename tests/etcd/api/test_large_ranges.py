@@ -8,11 +8,12 @@ import pytest
 from google.protobuf import json_format
 
 from danube_raft.etcd.api import messages
-from danube_raft.etcd.api.flow.chunks import CHUNK_BYTES, ChunkedMessage
+from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.gateway import JsonCall
 from danube_raft.etcd.grpc.call import GrpcCall
 from danube_raft.etcd.grpc.exchange import MAX_PART_BYTES, UNKNOWN_CALLER, ignore
 from danube_raft.etcd.grpc.http1 import Http1
+from danube_raft.wire.protobuf_records import CHUNK_BYTES
 from tests.etcd.api.event_loop import next_iteration
 from tests.support.etcd.http2_client import Client
 
@@ -23,7 +24,7 @@ JSON_REQUEST = b"POST /v3/kv/range HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\
 def chunked_range(record_count, value_bytes=CHUNK_BYTES // 2):
     response = ChunkedMessage(messages.RangeResponse(header={"revision": 3}, count=record_count, more=True), "kvs")
     # The base64 of these keys is "null".
-    response.add_records((b"\x9e\xe9e", bytes(value_bytes), 2, 3, number, 0) for number in range(record_count))
+    response.add_records((b"\x9e\xe9e", bytes(value_bytes), 2, 3, number + 1, 0, 0) for number in range(record_count))
     response.add_records(())
     return response
 

@@ -14,8 +14,8 @@ from danube_raft.config import Config
 from danube_raft.errors import FutureRevision, PermissionDenied
 from danube_raft.etcd.api import front, gateway, kv, messages
 from danube_raft.etcd.api.client import Client
-from danube_raft.etcd.api.flow import backlogs, chunks, large_read_queue, response_memory
-from danube_raft.etcd.api.flow.chunks import CHUNK_BYTES, ChunkedMessage
+from danube_raft.etcd.api.flow import backlogs, large_read_queue, response_memory
+from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.flow.large_read_queue import LONG_READ
 from danube_raft.etcd.api.records import translate_error
 from danube_raft.etcd.api.txn import txn as serve_txn
@@ -27,6 +27,8 @@ from danube_raft.kv import transaction
 from danube_raft.kv.record import DELETE_RESERVE_BYTES_PER_KEY
 from danube_raft.node.memory_budget import MAX_RESERVE_BYTES
 from danube_raft.node.system.memory import MemoryLimit
+from danube_raft.wire import protobuf_records
+from danube_raft.wire.protobuf_records import CHUNK_BYTES
 from tests.etcd.api.event_loop import next_iteration
 from tests.etcd.api.stepped_link import SteppedLink
 from tests.support.etcd.http2_client import REQUEST
@@ -289,7 +291,8 @@ def shared_list(request, port, monkeypatch):
 
 def test_identical_lists_share_an_encoding_beside_writes(port, shared_list, monkeypatch):
     encoded_records = []
-    monkeypatch.setattr(chunks, "fill_key_value", lambda _, record: encoded_records.append(record))
+    encode = protobuf_records.encode_record
+    monkeypatch.setattr(protobuf_records, "encode_record", lambda each: encoded_records.append(each) or encode(each))
     calls = [port.start(**shared_list) for _ in range(12)]
     for _ in range(7 if shared_list["limit"] < KEY_COUNT else 18):
         port.step()
@@ -629,7 +632,7 @@ def random_txn(rng, revision, depth=0):
 @pytest.mark.parametrize("seed", series(1, long=30))
 def test_paged_reads_equal_the_transactions_of_the_node(port, monkeypatch, seed):
     monkeypatch.setattr(transaction, "_BATCH_RECORDS", 1)
-    monkeypatch.setattr("danube_raft.etcd.api.txn.CHUNK_BYTES", 2_000)
+    monkeypatch.setattr("danube_raft.etcd.api.txn_response.CHUNK_BYTES", 2_000)
     rng, statuses = random.Random(seed), Counter()
     for _ in range(15):
         key = b"k%02d" % rng.randrange(25)

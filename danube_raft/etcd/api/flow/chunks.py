@@ -9,14 +9,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator
 from functools import cached_property
-from typing import Any, Final
+from typing import Any
 
-from danube_raft.etcd.api.records import fill_key_value
-from danube_raft.etcd.files.protobuf import WIRE_TYPE_BYTES, encode_varint
-from danube_raft.wire.records import KEY, VALUE, WireRecord
-
-CHUNK_BYTES: Final = 32 << 10
-"""The keys and values in one chunk. Buffers of this size are reused by the allocator."""
+from danube_raft.wire.protobuf_records import CHUNK_BYTES, LENGTH_HEADS, encode_in_chunks
+from danube_raft.wire.records import WireRecord
 
 
 class ChunkedMessage:
@@ -25,33 +21,24 @@ class ChunkedMessage:
     An item is either one element of the field, or a serialized message of the summary's type that has only that field.
     """
 
-    def __init__(self, summary: Any, field_name: str = "", items: Iterable[ChunkedMessage] = ()) -> None:
+    def __init__(self, summary: Any, field_name: str = "", items: Iterable[bytes | ChunkedMessage] = ()) -> None:
         self.summary = summary
         self.field_name = field_name
         self.items: deque[bytes | ChunkedMessage] = deque(items)
         self.record_bytes = 0
-        """The size of what `add_records` and `add_element` have added."""
+        """The size of what the methods `add_…` have added."""
         self._taken_bytes = 0
         self._current_item: bytes | ChunkedMessage = b""
 
     def add_records(self, records: Iterable[WireRecord]) -> None:
         """Append records to a field of KeyValue messages."""
-        message_type = type(self.summary)
-        chunk = message_type()
-        add_key_value = getattr(chunk, self.field_name).add
-        chunk_bytes = 0
+        self.add_chunks(encode_in_chunks(self._field_number, records))
 
-        for record in records:
-            fill_key_value(add_key_value(), record)
-            chunk_bytes += len(record[KEY]) + len(record[VALUE] or b"")
-            if chunk_bytes >= CHUNK_BYTES:
-                self._add_chunk(chunk)
-                chunk = message_type()
-                add_key_value = getattr(chunk, self.field_name).add
-                chunk_bytes = 0
-
-        if chunk_bytes:
-            self._add_chunk(chunk)
+    def add_chunks(self, chunks: Iterable[bytes]) -> None:
+        """Append serialized messages that have only the field."""
+        for chunk in chunks:
+            self.items.append(chunk)
+            self.record_bytes += len(chunk)
 
     def add_element(self, element: ChunkedMessage) -> None:
         """Append a complete element. A small one is serialized, because its objects take kilobytes."""
@@ -69,10 +56,9 @@ class ChunkedMessage:
         message.record_bytes = self.record_bytes
         return message
 
-    def _add_chunk(self, chunk: Any) -> None:
-        data = chunk.SerializeToString()
-        self.items.append(data)
-        self.record_bytes += len(data)
+    @property
+    def _field_number(self) -> int:
+        return int(self.summary.DESCRIPTOR.fields_by_name[self.field_name].number)
 
     @cached_property
     def size_bytes(self) -> int:
@@ -82,9 +68,8 @@ class ChunkedMessage:
         )
 
     def _tag(self, element: ChunkedMessage) -> bytes:
-        """The field number, which is below 16 in all of etcd's responses, and the length of an element."""
-        field_number = self.summary.DESCRIPTOR.fields_by_name[self.field_name].number
-        return encode_varint(field_number << 3 | WIRE_TYPE_BYTES, element.size_bytes)
+        """The field number and the length of an element."""
+        return LENGTH_HEADS[self._field_number][element.size_bytes]
 
     def take_items(self) -> Iterator[bytes | ChunkedMessage]:
         """Remove and yield the items."""

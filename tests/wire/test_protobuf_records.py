@@ -1,0 +1,47 @@
+"""The encoder of etcd's KeyValue gives the same bytes as the protobuf library."""
+
+import random
+
+import pytest
+
+from danube_raft.etcd.api import messages
+from danube_raft.etcd.api.records import fill_key_value
+from danube_raft.wire import protobuf_records
+from danube_raft.wire.byte_key import ByteKey
+from danube_raft.wire.protobuf_records import CHUNK_BYTES, RANGE_RECORDS_FIELD, encode_in_chunks
+
+# Each is the smallest or the largest number of a varint's length.
+EDGES = [edge + offset for edge in (1 << bits for bits in range(7, 64, 7)) for offset in (-1, 0)]
+
+
+def random_record(rng):
+    def number(max_bits):
+        edges = [edge for edge in EDGES if edge < 1 << max_bits]
+        return rng.choice([rng.choice(edges), rng.getrandbits(rng.randint(1, max_bits)) or 1])
+
+    key = rng.choice(["k" * number(12), "é€𝄞" * number(8), ByteKey(b"\xff" * number(12))])
+    value = rng.choice([None, b"", bytes(number(15))])
+    revision = number(53)
+    return key, value, rng.choice([revision, number(53)]), revision, number(53), rng.choice([0, number(64)]), 1
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_chunks_equal_the_message_of_the_library(seed, monkeypatch):
+    monkeypatch.setattr(protobuf_records, "_MAX_REMEMBERED_NUMBERS", 20)
+    rng = random.Random(seed)
+    records = [random_record(rng) for _ in range(500)]
+    expected = messages.RangeResponse()
+    for record in records:
+        fill_key_value(expected.kvs.add(), record)
+
+    chunks = list(encode_in_chunks(RANGE_RECORDS_FIELD, records))
+    assert b"".join(chunks) == expected.SerializeToString()
+    assert len(chunks) > 1
+    for chunk in chunks:
+        *earlier, _ = messages.RangeResponse.FromString(chunk).kvs
+        assert sum(each.ByteSize() for each in earlier) < CHUNK_BYTES
+    assert max(map(len, protobuf_records.LENGTH_HEADS.values())) <= 20
+
+
+def test_no_records_give_no_chunk():
+    assert not list(encode_in_chunks(RANGE_RECORDS_FIELD, []))
