@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate, chain, starmap
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 from zlib import crc32
 
 from danube_raft.errors import Corrupt
@@ -22,6 +22,8 @@ from danube_raft.wire.codec import WireArray
 
 Location: TypeAlias = tuple[int, int, int]
 """(offset, length, CRC32) of encoded items."""
+BATCH_BYTES: Final = 32 << 10
+"""Small items are decoded together, which is faster."""
 
 
 class SnapshotReader:
@@ -58,9 +60,9 @@ class SnapshotReader:
             if item_count != expected_count:
                 raise Corrupt(f"section '{name}' of the snapshot has {item_count} items, not {expected_count}")
 
-    def read_item(self, location: Location) -> Any:
-        """The item at a location that `scan` has reported."""
-        return codec.unpack_verified(self._read_verified(location))
+    def read_items(self, locations: Iterable[Location]) -> Iterator[Any]:
+        """The items at locations that `scan` has reported."""
+        return chain.from_iterable(map(_unpack_items, self._read_batches(locations)))
 
     def read_section(self, section: int) -> Iterator[Any]:
         """The items of a section that follows the events."""
@@ -68,11 +70,29 @@ class SnapshotReader:
         return chain.from_iterable(starmap(self._read_block, self._blocks[section]))
 
     def _read_block(self, item_count: int, location: Location) -> Any:
-        return codec.unpack(codec.array_header(item_count) + self._read_verified(location))
+        ((data,),) = self._read_batches([location])
+        return codec.unpack(codec.array_header(item_count) + data)
 
-    def _read_verified(self, location: Location) -> bytes:
-        offset, length, crc = location
-        data = self._read_range(offset, length)
-        if crc32(data) != crc:
-            raise Corrupt(f"the snapshot changed while it was read: checksum mismatch at byte {offset} of its payload")
-        return data
+    def _read_batches(self, locations: Iterable[Location]) -> Iterator[list[bytes]]:
+        """Yield the verified bytes at the locations, in lists of about `BATCH_BYTES`."""
+        read_range = self._read_range
+        batch = []
+        batch_bytes = 0
+        for offset, length, crc in locations:
+            data = read_range(offset, length)
+            if crc32(data) != crc:
+                raise Corrupt(
+                    f"the snapshot changed while it was read: checksum mismatch at byte {offset} of its payload"
+                )
+            batch.append(data)
+            batch_bytes += length
+            if batch_bytes >= BATCH_BYTES:
+                yield batch
+                batch = []
+                batch_bytes = 0
+        if batch:
+            yield batch
+
+
+def _unpack_items(packed_items: list[bytes]) -> Any:
+    return codec.unpack(b"".join([codec.array_header(len(packed_items)), *packed_items]))

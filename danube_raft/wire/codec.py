@@ -83,11 +83,6 @@ def unpack_with_maps(data: Buffer) -> Any:
         raise _not_one_object_error(error) from None
 
 
-def unpack_verified(data: bytes) -> Any:
-    """A faster `unpack`, for bytes that match the checksum of an object that has been decoded before."""
-    return msgpack.unpackb(data, use_list=False)
-
-
 def _not_one_object_error(error: Exception) -> Malformed:
     return Malformed(f"invalid MessagePack, expected exactly one object: {type(error).__name__}")
 

@@ -36,9 +36,10 @@ AUTH_ENABLED_KEY: Final = b"authEnabled"
 AUTH_REVISION_KEY: Final = b"authRevision"
 
 REVISION_STRUCT: Final = struct.Struct(">QcQ")
+REVISION_SEPARATOR: Final = b"_"
 TOMBSTONE_SUFFIX: Final = b"t"
 
 
 def pack_revision(main_revision: int, sub_revision: int = 0) -> bytes:
     """A revision as etcd stores it."""
-    return REVISION_STRUCT.pack(main_revision, b"_", sub_revision)
+    return REVISION_STRUCT.pack(main_revision, REVISION_SEPARATOR, sub_revision)

@@ -15,7 +15,8 @@ from danube_raft.errors import Corrupt
 _WIRE_TYPE_VARINT: Final = 0
 WIRE_TYPE_BYTES: Final = 2
 _LOW_64_BITS: Final = 2**64 - 1
-_FIELD_BYTES: Final = (0, *(1 + -(-bits // 7) for bits in range(1, 65)))
+_BYTES: Final = tuple(bytes((byte,)) for byte in range(256))
+FIELD_BYTES: Final = (0, *(1 + -(-bits // 7) for bits in range(1, 65)))
 """The size of a tag and a varint, by the varint's bit length. A field that is zero is omitted."""
 
 
@@ -112,47 +113,14 @@ def encode(*fields: int | bytes | list[bytes]) -> bytes:
     return b"".join(parts)
 
 
-def encode_key_value(key: bytes, create_revision: int, revision: int, version: int, value: bytes, lease: int) -> bytes:
-    """A faster `encode` for etcd's message KeyValue, whose first four fields are never zero or empty."""
-    revision_field = encode_varint(0x18, revision)
-    return b"".join(
-        (
-            _encode_frequent_varint(0x0A, len(key)),
-            key,
-            b"\x10" + revision_field[1:] if create_revision == revision else encode_varint(0x10, create_revision),
-            revision_field,
-            _encode_frequent_varint(0x20, version),
-            _encode_frequent_varint(0x2A, len(value)) if value else b"",
-            value,
-            encode_varint(0x30, lease) if lease else b"",
-        )
-    )
-
-
-def key_value_bytes(
-    key_length: int, create_revision: int, revision: int, version: int, value_length: int, lease: int
-) -> int:
-    """The size of a KeyValue, without encoding it."""
-    return (
-        _FIELD_BYTES[key_length.bit_length()]
-        + key_length
-        + _FIELD_BYTES[create_revision.bit_length()]
-        + _FIELD_BYTES[revision.bit_length()]
-        + _FIELD_BYTES[version.bit_length()]
-        + _FIELD_BYTES[value_length.bit_length()]
-        + value_length
-        + _FIELD_BYTES[lease.bit_length()]
-    )
-
-
 def encode_varint(tag: int, number: int) -> bytes:
     """A tag of one byte, and the varint that follows it."""
-    data = [tag]
-    while number > 0x7F:
-        data.append(number & 0x7F | 0x80)
-        number >>= 7
-    data.append(number)
-    return bytes(data)
+    return _BYTES[tag] + encode_number(number)
 
 
-_encode_frequent_varint: Final = lru_cache(maxsize=1_024)(encode_varint)
+@lru_cache(maxsize=1_024)
+def encode_number(number: int) -> bytes:
+    """A varint without a tag. Neighboring numbers share their higher bytes, which therefore come from the cache."""
+    if number < 0x80:
+        return _BYTES[number]
+    return _BYTES[number & 0x7F | 0x80] + encode_number(number >> 7)

@@ -14,16 +14,17 @@ If that version is an oversized past value, reads start at the revision that rep
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
 from itertools import chain
 from typing import Final
 
 from danube_raft.errors import Corrupt
 from danube_raft.etcd.files import protobuf
-from danube_raft.etcd.files.buckets import REVISION_STRUCT, TOMBSTONE_SUFFIX, pack_revision
+from danube_raft.etcd.files.buckets import REVISION_SEPARATOR, REVISION_STRUCT, TOMBSTONE_SUFFIX, pack_revision
 from danube_raft.kv.history import History
 from danube_raft.kv.record import Record, tombstone
 from danube_raft.wire.arguments import RESERVED_PREFIXES
-from danube_raft.wire.byte_key import AnyKey, key_bytes, key_size, quote_name, to_key
+from danube_raft.wire.byte_key import AnyKey, quote_name, to_key
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_REQUEST_BYTES
 from danube_raft.wire.records import CREATED_AT_MS, KEY, MOD_REVISION, VALUE, VERSION
 
@@ -43,41 +44,70 @@ def etcd_compaction_revision(history: History) -> int:
     return max(oldest_event_revision, history.gap_revision)
 
 
-def encode_version(record: Record) -> bytes:
-    """The value of a version's item."""
-    key, value, create_revision, revision, version, lease, _ = record
-    if value is None:
-        return protobuf.encode(key_bytes(key))
-    return protobuf.encode_key_value(key_bytes(key), create_revision, revision, version, value, lease)
+def measure_versions(versions: Iterable[Record]) -> list[int]:
+    """The length of the value that `encode_versions` gives each version."""
+    field_bytes = protobuf.FIELD_BYTES
+    sizes = []
+    for key, value, create_revision, revision, version, lease, _ in versions:
+        key_length = len(key.encode() if isinstance(key, str) else key)
+        size = field_bytes[key_length.bit_length()] + key_length
+        if value is not None:
+            value_length = len(value)
+            size += (
+                field_bytes[create_revision.bit_length()]
+                + field_bytes[revision.bit_length()]
+                + field_bytes[version.bit_length()]
+                + field_bytes[value_length.bit_length()]
+                + value_length
+                + field_bytes[lease.bit_length()]
+            )
+        sizes.append(size)
+    return sizes
 
 
-def encoded_version_bytes(record: Record) -> int:
-    """The length of `encode_version(record)`."""
-    key, value, create_revision, revision, version, lease, _ = record
-    if value is None:
-        return protobuf.key_value_bytes(
-            key_size(key), create_revision=0, revision=0, version=0, value_length=0, lease=0
-        )
-    return protobuf.key_value_bytes(key_size(key), create_revision, revision, version, len(value), lease)
+def encode_versions(versions: Iterable[Record]) -> Iterator[tuple[bytes, bytes]]:
+    """The items of the bucket, for versions in revision order.
 
-
-def encode_revisions(
-    versions: Iterable[tuple[int, bool, bytes]], newest_revision: int
-) -> Iterator[tuple[bytes, bytes]]:
-    """The items of the bucket, for (revision, is a tombstone, encoded version) in revision order."""
+    The value of a put equals `protobuf.encode` of its fields, of which the first four are never zero or empty.
+    """
     last_revision = 0
     sub_revision = 0
-    for revision, is_tombstone, data in versions:
-        sub_revision = sub_revision + 1 if revision == last_revision else 0
-        last_revision = revision
-        revision_key = pack_revision(revision, sub_revision)
-        if is_tombstone:
-            revision_key += TOMBSTONE_SUFFIX
-        yield revision_key, data
-    if newest_revision > max(last_revision, 1):
-        # etcd derives its revision from the last item. `etcdutl snapshot restore --bump-revision` adds the same empty
-        # item.
-        yield pack_revision(newest_revision), b""
+    revision_varint = b""
+    for key, value, create_revision, revision, version, lease, _ in versions:
+        sub_revision += 1
+        if revision != last_revision:
+            last_revision = revision
+            sub_revision = 0
+            revision_varint = protobuf.encode_number(revision)
+
+        revision_key = REVISION_STRUCT.pack(revision, REVISION_SEPARATOR, sub_revision)
+        key_data = key.encode() if isinstance(key, str) else key
+        if value is None:
+            yield revision_key + TOMBSTONE_SUFFIX, protobuf.encode(key_data)
+            continue
+
+        before_key, before_value, after_value = _encode_common_fields(len(key_data), version, len(value), lease)
+        create_varint = revision_varint if create_revision == revision else protobuf.encode_number(create_revision)
+        parts = before_key, key_data, b"\x10", create_varint, b"\x18", revision_varint, before_value, value, after_value
+        yield revision_key, b"".join(parts)
+
+
+@lru_cache(maxsize=1_024)
+def _encode_common_fields(key_length: int, version: int, value_length: int, lease: int) -> tuple[bytes, bytes, bytes]:
+    """The bytes of a KeyValue before its key, between its revisions and its value, and after its value."""
+    value_header = protobuf.encode_varint(0x2A, value_length) if value_length else b""
+    lease_field = protobuf.encode_varint(0x30, lease) if lease else b""
+    return protobuf.encode_varint(0x0A, key_length), protobuf.encode_varint(0x20, version) + value_header, lease_field
+
+
+def encode_newest_revision(newest_revision: int, last_version_revision: int) -> list[tuple[bytes, bytes]]:
+    """The item that follows the versions if none has the newest revision, which etcd derives from the last item.
+
+    `etcdutl snapshot restore --bump-revision` adds the same empty item.
+    """
+    if newest_revision > max(last_version_revision, 1):
+        return [(pack_revision(newest_revision), b"")]
+    return []
 
 
 class RevisionReader:

@@ -12,18 +12,20 @@ etcd would never clear a remaining TTL, and each renewal would extend the lease 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 
 from danube_raft.etcd.files import auth, buckets, protobuf, supplement
-from danube_raft.etcd.files.bolt_writer import Buckets, Item, write_bolt
+from danube_raft.etcd.files.bolt_writer import Buckets, Item, measure_items, write_bolt
 from danube_raft.etcd.files.packed_rows import PackedRows
-from danube_raft.etcd.files.revisions import encode_revisions, etcd_compaction_revision
+from danube_raft.etcd.files.revisions import encode_newest_revision, encode_versions, etcd_compaction_revision
 from danube_raft.etcd.files.supplement import LeaseDetails, SavedSession, Supplement, hash_key
 from danube_raft.etcd.files.version_index import VersionIndex
 from danube_raft.kv import snapshot as sections
 from danube_raft.kv.leases import LeaseState
+from danube_raft.kv.record import Record
 from danube_raft.kv.reserved import reserved_keys_for_level
 from danube_raft.kv.restorer import restore_accounts
 from danube_raft.kv.results import Result, iter_records, without_records
@@ -32,7 +34,7 @@ from danube_raft.kv.snapshot_reader import Location, SnapshotReader
 from danube_raft.kv.users import LOGIN_CREDENTIAL_PREFIX, User, Users
 from danube_raft.wire import features
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX
-from danube_raft.wire.byte_key import key_bytes
+from danube_raft.wire.byte_key import has_prefix, key_bytes
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.commands import SESSION_PUBLIC_KEY
 from danube_raft.wire.limits import MAX_ETCD_TTL_S
@@ -59,7 +61,7 @@ def write_etcd_file(snapshot: SnapshotReader, cluster_id: int) -> tuple[int, Ite
 
     accounts, recorded_users = auth.convert_paths_to_roles(users)
     compaction_revision = etcd_compaction_revision(index.finish(oldest_revision))
-    newest_revision = max(header.revision, compaction_revision)
+    last_items = encode_newest_revision(max(header.revision, compaction_revision), index.last_revision)
     exports_members = header.configuration and header.feature_level >= features.EXPORTED_MEMBERS
 
     def encode_supplement() -> Iterator[Item]:
@@ -80,7 +82,7 @@ def write_etcd_file(snapshot: SnapshotReader, cluster_id: int) -> tuple[int, Ite
 
     bucket_contents: Buckets = {
         **dict.fromkeys(buckets.MEMBERSHIP_BUCKETS, tuple),
-        buckets.KEYS: lambda: encode_revisions(index.read_versions(), newest_revision),
+        buckets.KEYS: lambda: chain(encode_versions(index.read_versions()), last_items),
         buckets.LEASES: partial(_encode_leases, snapshot),
         buckets.META: partial(_encode_meta_bucket, header, compaction_revision),
         buckets.AUTH: partial(auth.encode_auth_state, accounts),
@@ -88,7 +90,7 @@ def write_etcd_file(snapshot: SnapshotReader, cluster_id: int) -> tuple[int, Ite
         buckets.ROLES: partial(auth.encode_roles, accounts),
         supplement.BUCKET: encode_supplement,
     }
-    return write_bolt(bucket_contents, {buckets.KEYS: lambda: encode_revisions(index.placeholders(), newest_revision)})
+    return write_bolt(bucket_contents, {buckets.KEYS: chain(index.item_sizes(), measure_items(last_items))})
 
 
 class _ReservedRecords:
@@ -102,23 +104,14 @@ class _ReservedRecords:
         """(name, location) of the keys that are counters if they have a mark, in key order."""
         self._mark_keys = PackedRows()
 
-    def add(self, records: WireArray, locations: Iterable[Location]) -> None:
-        user_prefix = self._reserved_keys.user_prefix
-        prefixes = user_prefix, COUNTERS_PREFIX, COUNTER_MARKER_KEYS_PREFIX
-        counters = []
-        mark_keys = []
-        for record, location in zip(records, locations, strict=True):
-            key = record[KEY]
-            if type(key) is not str or not key.startswith(prefixes):
-                continue
-            if key.startswith(user_prefix):
-                self.users.replace(key.removeprefix(user_prefix), User.from_json(record[VALUE]))
-            elif key.startswith(COUNTERS_PREFIX):
-                counters.append((key.removeprefix(COUNTERS_PREFIX), location))
-            else:
-                mark_keys.append((key,))
-        self._counters.extend(counters)
-        self._mark_keys.extend(mark_keys)
+    def add(self, records: WireArray, locations: Sequence[Location]) -> None:
+        """Add a block of records, which is in key order."""
+        for name, record, _ in _find_prefix(self._reserved_keys.user_prefix, records, locations):
+            self.users.replace(name, User.from_json(record[VALUE]))
+        counters = _find_prefix(COUNTERS_PREFIX, records, locations)
+        self._counters.extend((name, location) for name, _, location in counters)
+        marks = _find_prefix(COUNTER_MARKER_KEYS_PREFIX, records, locations)
+        self._mark_keys.extend((record[KEY],) for _, record, _ in marks)
 
     def read_counters(self) -> Iterator[tuple[str, int]]:
         """(name, last id) of each counter."""
@@ -129,7 +122,21 @@ class _ReservedRecords:
             while required_mark_key and next_mark_key and next_mark_key < required_mark_key:
                 next_mark_key = next(mark_keys, None)
             if required_mark_key in (None, next_mark_key):
-                yield name, int(self._snapshot.read_item(location)[VALUE] or 0)
+                (record,) = self._snapshot.read_items([location])
+                yield name, int(record[VALUE] or 0)
+
+
+def _find_prefix(
+    prefix: str, records: WireArray, locations: Sequence[Location]
+) -> Iterator[tuple[str, Record, Location]]:
+    """Yield each record whose key is text with this prefix, with the rest of that key and its location."""
+    start = bisect_left(records, prefix.encode(), key=lambda record: key_bytes(record[KEY]))
+    for index in range(start, len(records)):
+        key = records[index][KEY]
+        if not has_prefix(key, prefix):
+            return
+        if isinstance(key, str):
+            yield key.removeprefix(prefix), records[index], locations[index]
 
 
 def _scan(snapshot: SnapshotReader) -> tuple[VersionIndex, _ReservedRecords]:

@@ -18,7 +18,7 @@ from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot_reader import SnapshotReader
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from danube_raft.storage import snapshot_file
-from danube_raft.wire.byte_key import key_bytes
+from danube_raft.wire.byte_key import key_bytes, to_key
 from tests.support.etcd.etcd_files import (
     CLUSTER_ID,
     EditableFile,
@@ -65,6 +65,21 @@ def test_file_matches_restored_history(tmp_path, small_blocks, seed):
     assert_file_matches_restored_history(tmp_path, populated_machine(seed))
 
 
+@pytest.mark.parametrize("seed", series(4, long=100))
+def test_events_of_one_revision_keep_their_order_across_blocks(tmp_path, small_blocks, seed):
+    machine, rng = Machine(), random.Random(seed)
+    history = machine.history
+    keys = [to_key(prefix + b"%d" % number) for prefix in (b"/", b"/\xc3\xa9", b"/\x80") for number in range(20)]
+    for revision in range(history.revision + 1, 14):
+        for key in rng.sample(keys, rng.choice((1, 2, 5, 6, 17))):
+            old_record = history.records.get(key)
+            if old_record and rng.random() < 0.3:
+                history.delete((key,), revision)
+            else:
+                history.put(old_record, next_version(old_record, key, rng.randbytes(3), revision, 0, revision))
+    assert_file_matches_restored_history(tmp_path, machine)
+
+
 def test_gap_is_found_in_snapshot_that_does_not_record_it(tmp_path, monkeypatch):
     monkeypatch.setattr(revisions, "MAX_VALUE_BYTES", 10_000)
     file = EditableFile(extract_real_file(tmp_path))
@@ -93,7 +108,8 @@ def test_key_value_size_and_encoding_match_general_encoder():
         key, value = bytes(rng.choice((1, 127, 128))), bytes(rng.choice((0, 127, 128, 16_384)))
         record = key, value, create_revision, revision, version, rng.choice((0, 2**bits - 1)), 0
         expected = protobuf.encode(key, create_revision, revision, version, value, record[5])
-        assert (revisions.encode_version(record), revisions.encoded_version_bytes(record)) == (expected, len(expected))
+        ((_, encoded),) = revisions.encode_versions([record])
+        assert (encoded, revisions.measure_versions([record])) == (expected, [len(expected)])
 
 
 def write_native_file(directory, payload):
