@@ -27,7 +27,6 @@ from danube_raft.wire.client import Consistency
 from ..progress import ProgressBar
 from ..stream import DESCRIPTOR_DIRECTORY, move_to_memory_if_disk_is_full
 
-POLL_INTERVAL_S = 0.2
 MAX_ATTEMPTS = 3
 """Maximum number of download attempts. The node may replace its snapshot with a newer one during a download."""
 
@@ -67,7 +66,7 @@ def save(
     for _ in range(MAX_ATTEMPTS):
         remote_meta = poll.wait_blocking(
             lambda index: store.snapshot_take(index, consistency=None if index else consistency),
-            lambda: time.sleep(POLL_INTERVAL_S),
+            time.sleep,
         )
         if remote_meta is None:
             raise Timeout(f"the node did not take a snapshot within {wait_ms} ms: see its log")

@@ -3,7 +3,8 @@
 A node responds to `snapshot_take` at once, with the log index that the snapshot must include, and with the snapshot if
 it has one. Every later request must name that index, or a node under write load would never have a recent enough one.
 
-The caller supplies the request and the pause, so `snapshot save`, scheduled backups and the etcd port share this loop.
+The pauses grow with the wait, so that they add little to a short wait, and a long wait costs few requests. The caller
+supplies the request and the sleep, so `snapshot save`, scheduled backups and the etcd port share this loop.
 """
 
 from __future__ import annotations
@@ -14,6 +15,10 @@ from time import monotonic
 from typing import TypeVar, cast
 
 SnapshotT = TypeVar("SnapshotT")
+MIN_PAUSE_S = 0.001
+MAX_PAUSE_S = 0.2
+PAUSE_DIVISOR = 10
+"""Within those limits, a pause is this fraction of the time waited so far."""
 
 
 class SnapshotPoll:
@@ -29,26 +34,32 @@ class SnapshotPoll:
         self._deadline = math.inf
 
     async def wait(
-        self, request: Callable[[int], Awaitable[tuple[int, SnapshotT | None]]], pause: Callable[[], Awaitable[object]]
+        self,
+        request: Callable[[int], Awaitable[tuple[int, SnapshotT | None]]],
+        pause: Callable[[float], Awaitable[object]],
     ) -> SnapshotT | None:
-        """Return the snapshot, or None after the timeout. `request` sends `snapshot_take` with an index."""
+        """Return the snapshot, or None after the timeout. `request` sends `snapshot_take` with an index.
+
+        `pause` sleeps for a number of seconds.
+        """
+        started_at = monotonic()
         while True:
             self._index, snapshot = await request(self._index)
             self._deadline = min(self._deadline, monotonic() + self._timeout_s)
             if snapshot is not None or monotonic() >= self._deadline:
                 return snapshot
-            await pause()
+            await pause(min(max((monotonic() - started_at) / PAUSE_DIVISOR, MIN_PAUSE_S), MAX_PAUSE_S))
 
     def wait_blocking(
-        self, request: Callable[[int], tuple[int, SnapshotT | None]], pause: Callable[[], object]
+        self, request: Callable[[int], tuple[int, SnapshotT | None]], pause: Callable[[float], object]
     ) -> SnapshotT | None:
         """Run `wait` with blocking functions. It then never suspends, so it needs no event loop."""
 
         async def send_request(index: int) -> tuple[int, SnapshotT | None]:
             return request(index)
 
-        async def take_pause() -> None:
-            pause()
+        async def take_pause(pause_s: float) -> None:
+            pause(pause_s)
 
         try:
             self.wait(send_request, take_pause).send(None)

@@ -4,6 +4,7 @@
    without a quorum serves the call too: if it has no leader for longer than a failover takes, it skips this step.
 2. The node takes a snapshot in its own format, which only admins may request. On a full disk, it does so in memory.
 3. A child process converts that file (`snapshot_export.py`). Its output is read only as fast as the client reads it.
+   A small file is converted in a thread instead, because that takes less time than starting Python.
 
 One export runs at a time, which bounds the memory for its index. A call does not wait long for a slow client, though,
 if the node has the spare memory for another export. The call of a client that stops reading fails.
@@ -12,6 +13,7 @@ if the node has the spare memory for another export. The call of a client that s
 from __future__ import annotations
 
 import asyncio
+import io
 import logging
 import os
 from collections.abc import AsyncIterator
@@ -22,7 +24,7 @@ from time import monotonic
 from typing import Any, Final
 
 from danube_raft.backup.snapshot_poll import SnapshotPoll
-from danube_raft.errors import NoLeader, NoSpace, Timeout
+from danube_raft.errors import DanubeRaftError, NoLeader, NoSpace, Timeout
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.client import Client
 from danube_raft.etcd.api.procedure import (
@@ -33,6 +35,7 @@ from danube_raft.etcd.api.procedure import (
     parse_status,
 )
 from danube_raft.etcd.api.records import EtcdError, server_error
+from danube_raft.etcd.api.snapshot_export import export
 from danube_raft.etcd.api.unary import serve_coroutine
 from danube_raft.etcd.files.bolt_pages import SHA256_BYTES
 from danube_raft.etcd.grpc.call import Rpc, Status
@@ -59,6 +62,8 @@ RESPONSE_CHUNK_BYTES: Final = 32 << 10
 """As in etcd."""
 MAX_BATCH_BYTES: Final = 8 * RESPONSE_CHUNK_BYTES
 """How much is read from the child and sent before waiting for the client."""
+MAX_THREAD_EXPORT_BYTES: Final = 1 << 20
+"""The largest file that the port converts itself. It holds the whole result in memory."""
 POLL_INTERVAL_S: Final = 0.05
 STALLED_CLIENT_TIMEOUT_S: Final = 60
 """How long a client may leave a batch of responses unread."""
@@ -106,9 +111,10 @@ class SnapshotCalls:
         self._call_count += 1
         try:
             async with self._wait_for_export(client):
-                file = await _await_snapshot_file(client, index)
-                sha256 = await _export_and_send(file, call)
-                return messages.SnapshotResponse(blob=sha256)
+                snapshot = await _await_snapshot(client, index)
+                file = await _locate_file(client, snapshot)
+                send = _send_from_thread if snapshot.size_bytes <= MAX_THREAD_EXPORT_BYTES else _send_from_child
+                return messages.SnapshotResponse(blob=await send(file, call))
         finally:
             self._call_count -= 1
 
@@ -183,8 +189,12 @@ async def _request_snapshot(client: Client, index: int) -> SnapshotTakeResult:
     return SnapshotTakeOp.read_result(reply[REPLY_RESULT:])
 
 
-async def _await_snapshot_file(client: Client, index: int) -> Path:
-    """Wait for a snapshot that includes the entry `index`, and return its file."""
+async def _await_snapshot(client: Client, index: int) -> SnapshotRow:
+    """Wait for a snapshot that includes the entry `index`."""
+    _, row = await _request_snapshot(client, index)
+    if row is not None:
+        return as_named_tuple(SnapshotRow, row)
+
     state_bytes = (await _read_status(client)).get("state_memory_bytes", 0)
     # The snapshot may have to wait for one that is already being taken.
     timeout_s = 2 * client.link.config.snapshot_timeout_ms(state_bytes) / 1_000
@@ -192,22 +202,40 @@ async def _await_snapshot_file(client: Client, index: int) -> Path:
     with suppress(TimeoutError):
         # Unlike the poll's own timeout, this one also cancels a request in flight.
         async with asyncio.timeout(timeout_s):
-            row = await SnapshotPoll(index).wait(
-                partial(_request_snapshot, client), partial(asyncio.sleep, POLL_INTERVAL_S)
-            )
+            row = await SnapshotPoll(index).wait(partial(_request_snapshot, client), asyncio.sleep)
             assert row is not None
-            snapshot = as_named_tuple(SnapshotRow, row)
-            directory = locate_store(client.link.config.data_dir) / SNAPSHOTS_DIR
-            meta = SnapshotMeta(snapshot.last_index, snapshot.last_term, 0)
-            return locate_snapshot(directory, meta, await _read_status(client))
+            return as_named_tuple(SnapshotRow, row)
 
     raise server_error(
         Status.UNAVAILABLE, f"timed out after {timeout_s:.0f} s waiting for a snapshot; see the node's log"
     )
 
 
-async def _export_and_send(file: Path, call: Rpc) -> bytes:
-    """Send the converted database, and return its SHA-256."""
+async def _locate_file(client: Client, snapshot: SnapshotRow) -> Path:
+    directory = locate_store(client.link.config.data_dir) / SNAPSHOTS_DIR
+    meta = SnapshotMeta(snapshot.last_index, snapshot.last_term, 0)
+    file = directory / meta.name
+    if os.path.lexists(file):  # noqa: ASYNC240 -- the kv-server has just checked it, so the kernel has it cached
+        return file
+    return locate_snapshot(directory, meta, await _read_status(client))
+
+
+async def _send_from_thread(file: Path, call: Rpc) -> bytes:
+    """Convert the file in a thread, send the database, and return its SHA-256."""
+    output = io.BytesIO()
+    try:
+        await asyncio.to_thread(export, file, output)
+    except DanubeRaftError as error:
+        raise _report_failed_export(file, error.message) from None
+
+    reader = asyncio.StreamReader()
+    reader.feed_data(output.getvalue())
+    reader.feed_eof()
+    return await _relay_to_client(reader, call)
+
+
+async def _send_from_child(file: Path, call: Rpc) -> bytes:
+    """Convert the file in a child process, send the database, and return its SHA-256."""
     command = child_command("danube_raft.etcd.api.snapshot_export", str(file), str(os.getpid()))
     pipe = asyncio.subprocess.PIPE
     exporter = await asyncio.create_subprocess_exec(
@@ -221,13 +249,11 @@ async def _export_and_send(file: Path, call: Rpc) -> bytes:
     assert exporter.stdout is not None
 
     try:
-        await _relay_to_client(exporter.stdout, call)
-        return await exporter.stdout.readexactly(SHA256_BYTES)
+        return await _relay_to_client(exporter.stdout, call)
     except asyncio.IncompleteReadError:
         _, stderr = await exporter.communicate()
         reason = stderr.decode(errors="replace").strip() or f"exit code {exporter.returncode}"
-        log.warning("cannot convert snapshot %s to etcd's format: %s", file.name, reason)
-        raise server_error(Status.UNAVAILABLE, "cannot convert the snapshot; see the node's log") from None
+        raise _report_failed_export(file, reason) from None
     finally:
         with suppress(ProcessLookupError):
             exporter.kill()
@@ -235,7 +261,14 @@ async def _export_and_send(file: Path, call: Rpc) -> bytes:
         await exporter.communicate()
 
 
-async def _relay_to_client(exporter_output: asyncio.StreamReader, call: Rpc) -> None:
+def _report_failed_export(file: Path, reason: str) -> EtcdError:
+    """Log the reason, and return the error for the client."""
+    log.warning("cannot convert snapshot %s to etcd's format: %s", file.name, reason)
+    return server_error(Status.UNAVAILABLE, "cannot convert the snapshot; see the node's log")
+
+
+async def _relay_to_client(exporter_output: asyncio.StreamReader, call: Rpc) -> bytes:
+    """Send the database, and return its SHA-256."""
     chunk_sent_event = asyncio.Event()
     call.exchange.on_sent = chunk_sent_event.set
     remaining_bytes = int.from_bytes(await exporter_output.readexactly(8))
@@ -255,3 +288,4 @@ async def _relay_to_client(exporter_output: asyncio.StreamReader, call: Rpc) -> 
             raise server_error(
                 Status.DEADLINE_EXCEEDED, f"the client did not read its responses for {STALLED_CLIENT_TIMEOUT_S} s"
             ) from None
+    return await exporter_output.readexactly(SHA256_BYTES)

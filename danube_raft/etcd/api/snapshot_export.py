@@ -18,6 +18,7 @@ import os
 import sys
 from contextlib import closing, suppress
 from pathlib import Path
+from typing import IO
 
 from danube_raft.errors import DanubeRaftError
 from danube_raft.etcd.files.writer import write_etcd_file
@@ -29,13 +30,10 @@ OUTPUT_BUFFER_BYTES = 1 << 18
 """Also the size of the pipe, so that the two processes rarely wake each other."""
 
 
-def export(path: Path) -> None:
-    """Write the snapshot in etcd's format to stdout. Raises Corrupt, NewerFormat or DiskFailed."""
+def export(path: Path, output: IO[bytes]) -> None:
+    """Write the snapshot in etcd's format. Raises Corrupt, NewerFormat or DiskFailed."""
     cluster_id = snapshot_file.read_meta(path).cluster_id
-    with (
-        closing(snapshot_file.PayloadReader(path)) as payload,
-        os.fdopen(sys.stdout.fileno(), "wb", OUTPUT_BUFFER_BYTES, closefd=False) as output,
-    ):
+    with closing(snapshot_file.PayloadReader(path)) as payload:
         database_bytes, chunks = write_etcd_file(SnapshotReader(snapshot_file.read(path), payload.read), cluster_id)
         output.write(database_bytes.to_bytes(8))
         output.writelines(chunks)
@@ -46,6 +44,7 @@ if __name__ == "__main__":
     with suppress(OSError):
         fcntl.fcntl(sys.stdout, fcntl.F_SETPIPE_SZ, OUTPUT_BUFFER_BYTES)
     try:
-        export(Path(sys.argv[1]))
+        with os.fdopen(sys.stdout.fileno(), "wb", OUTPUT_BUFFER_BYTES, closefd=False) as stdout:
+            export(Path(sys.argv[1]), stdout)
     except DanubeRaftError as error:
         sys.exit(error.message)

@@ -107,7 +107,7 @@ class _ReservedRecords:
     def add(self, records: WireArray, locations: Sequence[Location]) -> None:
         """Add a block of records, which is in key order."""
         for name, record, _ in _find_prefix(self._reserved_keys.user_prefix, records, locations):
-            self.users.replace(name, User.from_json(record[VALUE]))
+            self.users.replace(name, User.from_json(record[VALUE] or b""))
         counters = _find_prefix(COUNTERS_PREFIX, records, locations)
         self._counters.extend((name, location) for name, _, location in counters)
         marks = _find_prefix(COUNTER_MARKER_KEYS_PREFIX, records, locations)

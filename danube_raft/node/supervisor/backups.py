@@ -321,8 +321,8 @@ class BackupScheduler:
             with suppress(errors.DanubeRaftError):
                 self._request(LeaseKeepAliveOp(leases=(BACKUP_LEASE_ID,)))
 
-    def _pause_between_polls(self) -> None:
-        self._closing.wait(POLL_INTERVAL_S)
+    def _pause_between_polls(self, pause_s: float) -> None:
+        self._closing.wait(pause_s)
         self._keep_lease_alive()
 
     def _take_snapshot(self) -> SnapshotMeta:

@@ -42,8 +42,7 @@ class FakeStore:
 
 
 @pytest.fixture
-def store(tmp_path, monkeypatch):
-    monkeypatch.setattr(snapshot_download, "POLL_INTERVAL_S", 0)
+def store(tmp_path):
     return FakeStore(save_snapshot(tmp_path))
 
 

@@ -109,6 +109,21 @@ def test_snapshot_contains_every_acknowledged_write(address, tmp_path, transport
     assert load_native_or_etcd_snapshot(tmp_path / "db").machine.history.records["/last"][1] == transport.encode()
 
 
+def test_corrupt_small_snapshot_fails_only_the_call(tmp_path):
+    with running_node(tmp_path) as (node, address):
+        call_ok(address, "KV/Put", {"key": b"/a", "value": b"intact"})
+
+        def corrupt_and_request():
+            for file in tmp_path.rglob("*.snap"):
+                file.write_bytes(file.read_bytes().replace(b"intact", b"broken"))
+            return call(address, "Maintenance/Snapshot", {}).get("code")
+
+        assert until(corrupt_and_request, "a call that reads the corrupt file") == 14
+        assert node.count_in_log("cannot convert snapshot") == 1
+        call_ok(address, "KV/Put", {"key": b"/a", "value": b"new"})
+        assert "blob" in call(address, "Maintenance/Snapshot", {})
+
+
 def has_ended(open_call):
     return not open_call.is_readable(0) and b"grpc-status" in open_call._headers
 
