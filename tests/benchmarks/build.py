@@ -43,6 +43,14 @@ def build_go_program(name: str) -> Path:
 
 
 @functools.cache
+def build_etcd_tool(name: str) -> Path:
+    """`etcdctl` or `etcdutl`, from the module that pins them for the tests. Raises BuildError."""
+    program = CACHE / "go-bench" / name
+    _run("go", "build", "-buildvcs=false", "-o", program, f"go.etcd.io/etcd/{name}/v3", cwd=ROOT / "tests" / "etcd")
+    return program
+
+
+@functools.cache
 def build_rust_program(tree: Path, name: str = "bench-load") -> Path:
     """A program of `rust/Cargo.toml`, with the client of the checkout `tree`. Raises BuildError."""
     # A manifest cannot take the path of a dependency as an argument, so each checkout gets a copy of the crate.

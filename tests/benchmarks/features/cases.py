@@ -23,7 +23,7 @@ VALUE_BYTES = (180, 220)
 MAX_STEPS = DEFAULT_MAX_TXN_STEPS
 MAX_REQUEST_BYTES = 1_500_000
 """A little below etcd's default limit."""
-STORED_KEYS, LISTED_KEYS = "keys in the store", "keys read"
+STORED_KEYS, LISTED_KEYS, CLIENTS = "keys in the store", "keys read", "concurrent clients"
 
 
 class Feature(NamedTuple):
@@ -37,7 +37,7 @@ class Feature(NamedTuple):
 
 
 def _with_clients(operation: str) -> Feature:
-    return Feature(operation, "concurrent clients", ONE, SEVERAL)
+    return Feature(operation, CLIENTS, ONE, SEVERAL)
 
 
 def _with_range(operation: str) -> Feature:
@@ -83,6 +83,11 @@ FEATURES = {
     "members": _with_clients("list the members"),
     "status": _with_clients("read a node's status"),
     "snapshot": _with_store("download a snapshot in etcd's format"),
+    "export": _with_store("write all data keys as JSON"),
+    "backup": _with_store("save a snapshot in the store's own format"),
+    "restore": _with_store("create a node's data from a backup"),
+    "start": Feature("start a single node, until it serves a get", STORED_KEYS, (0, 0), LARGE_STORE_KEYS),
+    "import": Feature("put the keys of a JSON file", "keys", SMALL_STORE_KEYS, (15_000, 25_000)),
 }
 
 
@@ -92,6 +97,11 @@ class Case(NamedTuple):
     feature: str
     size: int
     data_keys: int
+
+    @property
+    def has_concurrent_clients(self) -> bool:
+        """Whether several clients repeat the operation independently."""
+        return FEATURES[self.feature].unit == CLIENTS and self.size > 1
 
     @property
     def exceeds_limit(self) -> bool:

@@ -134,9 +134,10 @@ def _measure(cases: Sequence[Case], options: argparse.Namespace, results: Result
             stores.append(stack.enter_context(closing(Store(system, options.seed))))
         for number, case in enumerate(cases, 1):
             started_at = time.monotonic()
-            results.extend(time_case(case, stores, plan))
-            duration_s = time.monotonic() - started_at
-            print(f"{number}/{len(cases)} {case.feature} {case.size:,}: {duration_s:.1f} s", file=sys.stderr)
+            if runs := list(time_case(case, stores, plan)):
+                results.extend(runs)
+                duration_s = time.monotonic() - started_at
+                print(f"{number}/{len(cases)} {case.feature} {case.size:,}: {duration_s:.1f} s", file=sys.stderr)
 
 
 def _print_tables(results: Results) -> int:

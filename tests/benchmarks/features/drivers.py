@@ -17,10 +17,12 @@ import select
 import signal
 import subprocess
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import psutil
 
+from tests.benchmarks.build import ROOT
 from tests.benchmarks.features.interfaces import Command
 
 TIMEOUT_S = 120.0
@@ -49,23 +51,28 @@ class DriverError(Exception):
 
 
 class Driver:
-    """The process of a driver, which starts on demand, and so again after a failure."""
+    """The process of a driver, which starts on demand, and so again after a failure.
 
-    def __init__(self, command: Command) -> None:
+    Its temporary files go into `directory`, because a killed driver cannot delete them.
+    """
+
+    def __init__(self, command: Command, directory: Path) -> None:
         self._command = command
+        self._environment = os.environ | {"TMPDIR": str(directory)}
         self._process: subprocess.Popen[bytes] | None = None
         self._features: list[str] = []
 
     def start(self) -> None:
         """Start the process, unless it runs. Raises DriverError."""
         if self._process is None:
-            pipe = subprocess.PIPE
-            self._process = subprocess.Popen(self._command, stdin=pipe, stdout=pipe, process_group=0)
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+            self._process = subprocess.Popen(self._command, cwd=ROOT, env=self._environment, process_group=0, **pipes)
             self._features = self._read(TIMEOUT_S)
 
     def has(self, feature: str) -> bool:
         """Whether the driver can time a feature. Raises DriverError."""
-        self.start()
+        if not self._features:
+            self.start()
         return feature in self._features
 
     def run(self, job: Job) -> dict[str, Any]:

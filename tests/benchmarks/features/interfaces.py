@@ -22,6 +22,8 @@ class Interface(NamedTuple):
     command: Callable[[str, Path], Command]
     """The command for a store (`etcd` or `danube-raft`) and the measured checkout. Raises BuildError."""
     uses_etcd_port: bool = False
+    has_concurrent_clients: bool = True
+    """If false, the interface has no rows with several clients."""
 
 
 def _go_command(_store: str, _tree: Path) -> Command:
@@ -35,10 +37,20 @@ def _python_command(interface: str, store: str, tree: Path) -> Command:
     return [build.python_for_checkout(tree), driver, interface]
 
 
+def _cli_command(store: str, tree: Path) -> Command:
+    driver: Command = [build.python_for_checkout(build.ROOT), "-m", "tests.benchmarks.features.command_line"]
+    if store != ETCD:
+        return [*driver, tree]
+    tools = [build.build_etcd_tool("etcdctl"), build.build_etcd_tool("etcdutl")]
+    return [*driver, *tools, build.build_go_program("server")]
+
+
 GO = Interface(_go_command, uses_etcd_port=True)
 INTERFACES = {
     "go": GO,
     "asyncio": Interface(partial(_python_command, "asyncio")),
     "python": Interface(partial(_python_command, "python")),
     "req": Interface(partial(_python_command, "req")),
+    # Concurrent commands would only measure the start of their processes again.
+    "cli": Interface(_cli_command, has_concurrent_clients=False),
 }

@@ -49,7 +49,9 @@ def time_case(case: Case, stores: Sequence[Store], plan: Plan) -> Iterator[Run]:
 
 
 def _is_offered(case: Case, stores: Sequence[Store], interface: Interface) -> bool:
-    """Whether the measured checkout, which is the first store, has the feature."""
+    """Whether the measured checkout, which is the first store, has the case."""
+    if case.has_concurrent_clients and not interface.has_concurrent_clients:
+        return False
     return _has_feature(stores[0].driver(interface), case)
 
 

@@ -36,7 +36,7 @@ class Store:
         self._seed = seed
         self._leader = system.await_leader()
         self._drivers: dict[tuple[str, ...], Driver] = {}
-        self._janitor = Driver(self._build_command(GO))
+        self._janitor = Driver(self._build_command(GO), system.directory)
         self._job_numbers = itertools.count()
         self._data_keys = 0
         self._data_revision = 0
@@ -51,7 +51,7 @@ class Store:
     def driver(self, interface: Interface) -> Driver:
         """The driver of an interface, which other interfaces with the same command share."""
         command = self._build_command(interface)
-        return self._drivers.setdefault(tuple(map(str, command)), Driver(command))
+        return self._drivers.setdefault(tuple(map(str, command)), Driver(command, self.system.directory))
 
     def prepare(self, case: Case) -> None:
         """Bring the store into the state that a case starts from."""

@@ -38,13 +38,14 @@ func (j job) random(stream int) *rand.Rand {
 	return rand.New(rand.NewPCG(j.Seed, uint64(stream)))
 }
 
-// value returns random letters, because some clients read values as text.
+// value returns a JSON string of random letters, which every client can read.
 func (j job) value(length, stream int) string {
 	random := j.random(stream)
 	letters := make([]byte, length)
 	for index := range letters {
 		letters[index] = 'a' + byte(random.IntN(26))
 	}
+	letters[0], letters[length-1] = '"', '"'
 	return string(letters)
 }
 
