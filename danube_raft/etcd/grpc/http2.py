@@ -393,7 +393,7 @@ class Http2(HoldingConnection):
         raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "clients must not send PUSH_PROMISE")
 
     def _on_ping(self, flags: int, stream_id: int, payload: bytes) -> None:
-        # gRPC clients send a ping after nearly every response to size their windows. The ack is sent with the next
+        # gRPC clients send a ping after nearly every response to size their windows. The ack is sent with a later
         # response, because a separate packet would cost both sides as much as a response does.
         was_response_sent_since_ping = self.has_sent_since_ping
         self.has_sent_since_ping = False

@@ -55,8 +55,10 @@ LARGE_READ_BYTES = 64 << 10
 MAX_FLUSH_DELAY_S = 0.1
 """Maximum delay of a ping ack that waits to be sent with a response. Client keepalive timeouts are in seconds."""
 GO_BANDWIDTH_PING_ACK = pack_frame(FrameType.PING, ACK, 0, bytes((2, 4, 16, 16, 9, 14, 7, 7)))
-"""grpc-go sizes its windows with this ping, which has no timeout. The ack always waits for the next write, because it
-would otherwise double the packets that the port sends to an idle client."""
+"""grpc-go sizes its windows with this ping, which has no timeout. It sends the next ping with the first response after
+the ack, so prompt acks would add a packet in each direction to every call."""
+BANDWIDTH_PING_INTERVAL_BYTES = 16 << 10
+"""That ack waits for this much output. grpc-go enlarges its windows only if 43 KiB arrive before the ack."""
 
 log = logging.getLogger("danube_raft.etcd")
 
@@ -96,6 +98,8 @@ class HttpConnection(asyncio.Protocol):
         self._output_bytes = 0
         self._is_flush_scheduled = False
         """Whether a flush of `_output_chunks` is scheduled for the end of this iteration."""
+        self._bandwidth_ping_acks = b""
+        self._bytes_since_bandwidth_ping = 0
         self._received_bytes = 0
         """The input since the last check of the limits."""
         self._unconfirmed_bytes = 0
@@ -234,15 +238,24 @@ class HttpConnection(asyncio.Protocol):
             self.flush()
 
     def write_later(self, data: bytes) -> None:
-        """Send a few bytes with the next write, or within `MAX_FLUSH_DELAY_S` if the client waits for them."""
-        self._output_chunks.append(data)
-        if data != GO_BANDWIDTH_PING_ACK:
+        """Send a ping ack with a later write, or within `MAX_FLUSH_DELAY_S` if the client waits for it."""
+        if data == GO_BANDWIDTH_PING_ACK:
+            self._bandwidth_ping_acks += data
+        else:
+            self._output_chunks.append(data)
             self._port.flush_after_delay(self)
 
     def flush(self) -> None:
         """Hand the buffered output to the transport."""
         self._unconfirmed_bytes += self._output_bytes
         output = self._output_chunks
+        if self._bandwidth_ping_acks:
+            self._bytes_since_bandwidth_ping += self._output_bytes
+            if self._bytes_since_bandwidth_ping >= BANDWIDTH_PING_INTERVAL_BYTES:
+                output.insert(0, self._bandwidth_ping_acks)
+                self._bandwidth_ping_acks = b""
+                self._bytes_since_bandwidth_ping = 0
+
         self._output_chunks = []
         self._output_bytes = 0
         self._is_flush_scheduled = False

@@ -268,6 +268,37 @@ async def test_slow_uploads_are_closed_before_a_larger_new_upload():
     assert were_closed == [False, True, False]
 
 
+async def test_bandwidth_ping_is_acknowledged_only_after_enough_output():
+    arrivals, client = asyncio.Queue(), H2Connection()
+    port, bound_socket = GrpcPort(arrivals.put_nowait, 10), socket.create_server(("127.0.0.1", 0))
+
+    async def respond(size):
+        """Return the types of the events that the client receives, up to the end of this data."""
+        exchange.write(bytes(size))
+        events = []
+        while sum(len(event.data) for event in events if isinstance(event, DataReceived)) < size:
+            events += client.receive_data(await reader.read(1 << 16))
+        return [type(event) for event in events]
+
+    await port.listen(bound_socket)
+    reader, writer = await asyncio.open_connection(*bound_socket.getsockname())
+    client.initiate_connection()
+    client.send_headers(1, REQUEST, end_stream=True)
+    writer.write(client.data_to_send())
+    exchange = await arrivals.get()
+    exchange.send_headers(200, {})
+    await respond(1)
+
+    (connection,) = port.connections
+    for _ in range(2):
+        connection.data_received(pack_frame(FrameType.PING, 0, 0, port_module.GO_BANDWIDTH_PING_ACK[-8:]))
+        assert await respond(port_module.BANDWIDTH_PING_INTERVAL_BYTES // 2) == [DataReceived]
+        assert await respond(port_module.BANDWIDTH_PING_INTERVAL_BYTES // 2) == [PingAckReceived, DataReceived]
+    writer.close()
+    await port.drain(0)
+    await writer.wait_closed()
+
+
 async def test_limit_check_visits_only_active_connections():
     arrivals, client = asyncio.Queue(), H2Connection()
     port, bound_socket = GrpcPort(arrivals.put_nowait, 10), socket.create_server(("127.0.0.1", 0))
@@ -290,7 +321,8 @@ async def test_limit_check_visits_only_active_connections():
     assert count_active_after_check() == 1, "only the silent connection has a running timeout"
 
     connection.data_received(pack_frame(FrameType.PING, 0, 0, port_module.GO_BANDWIDTH_PING_ACK[-8:]))
-    assert (connection._output_chunks, port._delayed_flush_connections) == ([port_module.GO_BANDWIDTH_PING_ACK], set())
+    assert connection._bandwidth_ping_acks == port_module.GO_BANDWIDTH_PING_ACK
+    assert not port._delayed_flush_connections
     assert connection in port.active_connections
     exchange.connection._remaining_rst_stream_budget -= 2 * limits.MAX_STREAM_RESETS_PER_S
     assert [count_active_after_check() for _ in range(2)] == [2, 1]
