@@ -170,20 +170,24 @@ def scan(event_index: EventIndex, selection: Selection, position: int, work_budg
     stop_position = len(events)
     work_units = 0
     spans = selection.spans() if stop_position - position > MAX_LINEAR_SCAN_EVENTS else []
+    options = selection.options
+    selects_only_by_key = options.puts and options.deletes and not options.latest
 
     candidate_positions: Sequence[int]
     while position < stop_position:
         if stop_position - position > MAX_LINEAR_SCAN_EVENTS:
             candidate_positions, position, step_work_units = event_index.find(spans, position, stop_position)
+            are_all_selected = selects_only_by_key
         else:
             step_work_units = min(stop_position - position, max(work_budget, 1))
             candidate_positions = range(position, position + step_work_units)
             position = position + step_work_units
+            are_all_selected = False
         work_units += step_work_units
 
         for candidate_position in candidate_positions:
             event = events[candidate_position]
-            if is_selected(history, event):
+            if are_all_selected or is_selected(history, event):
                 wire_event = selection.to_wire_event(history, event)
                 max_bytes -= event_bytes(wire_event)
                 if selected_events and max_bytes < 0:

@@ -275,6 +275,10 @@ class Watches:
             self._groups_by_prefix.remove(group, prefixes)
         return True
 
+    def is_synced(self, key: Hashable) -> bool:
+        """Whether a watch gets new events as they are distributed, and needs none from the history."""
+        return self._watches[key].cursor is None
+
     def add_credit(self, key: Hashable, added_bytes: int, max_bytes: int) -> None:
         """Add credit to a watch, up to a total of `max_bytes`. An unknown key (a closed watch) is ignored."""
         watch = self._watches.get(key)
@@ -365,7 +369,7 @@ class Watches:
 
         `max_bytes` limits their total size, counted once per receiver. Saved frames have a second budget of
         `max_bytes`. `max_events` limits the past events scanned.
-        Call this after entries were applied, after credit was added, and after a watch was added.
+        Call this after entries were applied, after credit was added, and after a watch was added that is not synced.
         """
         output = WatchOutput(frames=[], compacted=[], has_more=False)
         self.progressed_watch_ids = []

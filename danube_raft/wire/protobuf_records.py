@@ -13,7 +13,8 @@ from collections.abc import Iterable, Iterator
 from struct import Struct
 from typing import Final
 
-from danube_raft.wire.records import WireRecord
+from danube_raft.wire.byte_key import key_bytes
+from danube_raft.wire.records import KEY, MOD_REVISION, WireRecord
 
 CHUNK_BYTES = 32 << 10
 """A chunk ends with the message that reaches this size. Such buffers are reused by the allocator."""
@@ -82,6 +83,12 @@ def encode_record(record: WireRecord) -> bytes:
             _LEASE_FIELDS[lease] if lease else b"",
         )
     )
+
+
+def encode_tombstone(record: WireRecord) -> bytes:
+    """The KeyValue in a delete event."""
+    key = key_bytes(record[KEY])
+    return _KEY_HEADS[len(key)] + key + _MOD_REVISION_TAG + encode_varint(record[MOD_REVISION])
 
 
 def encode_in_chunks(field_number: int, records: Iterable[WireRecord]) -> Iterator[bytes]:

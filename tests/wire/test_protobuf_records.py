@@ -6,9 +6,12 @@ import pytest
 
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.records import fill_key_value
+from danube_raft.etcd.api.watches.encoding import encode_events
 from danube_raft.wire import protobuf_records
-from danube_raft.wire.byte_key import ByteKey
+from danube_raft.wire.byte_key import ByteKey, key_bytes
+from danube_raft.wire.client import DELETE_EVENT, PUT_EVENT
 from danube_raft.wire.protobuf_records import CHUNK_BYTES, RANGE_RECORDS_FIELD, encode_in_chunks
+from danube_raft.wire.records import KEY, MOD_REVISION
 
 # Each is the smallest or the largest number of a varint's length.
 EDGES = [edge + offset for edge in (1 << bits for bits in range(7, 64, 7)) for offset in (-1, 0)]
@@ -41,6 +44,28 @@ def test_chunks_equal_the_message_of_the_library(seed, monkeypatch):
         *earlier, _ = messages.RangeResponse.FromString(chunk).kvs
         assert sum(each.ByteSize() for each in earlier) < CHUNK_BYTES
     assert max(map(len, protobuf_records.LENGTH_HEADS.values())) <= 20
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_watch_events_equal_the_message_of_the_library(seed):
+    rng = random.Random(seed)
+    events = [
+        (rng.choice([PUT_EVENT, DELETE_EVENT]), random_record(rng), rng.choice([None, random_record(rng)]))
+        for _ in range(200)
+    ]
+    oldest_revision = next(record[MOD_REVISION] for _, record, previous_record in events if previous_record)
+    expected = messages.WatchResponse()
+    for kind, record, previous_record in events:
+        event = expected.events.add(type=kind)
+        if kind == DELETE_EVENT:
+            event.kv.key = key_bytes(record[KEY])
+            event.kv.mod_revision = record[MOD_REVISION]
+        else:
+            fill_key_value(event.kv, record)
+        if previous_record and record[MOD_REVISION] != oldest_revision:
+            fill_key_value(event.prev_kv, previous_record)
+
+    assert encode_events(events, oldest_revision) == expected.SerializeToString()
 
 
 def test_no_records_give_no_chunk():

@@ -291,15 +291,13 @@ def test_queued_watch_creations_are_served_round_robin_across_streams(monkeypatc
 
 
 async def test_events_are_serialized_once_for_all_watches(monkeypatch):
-    call, fill_calls = call_with_watches(10), []
-    fill = encoding.fill_key_value
-    monkeypatch.setattr(
-        encoding, "fill_key_value", lambda key_value, wire_record: fill_calls.append(fill(key_value, wire_record))
-    )
+    call, encoded_records = call_with_watches(10), []
+    encode = encoding.encode_record
+    monkeypatch.setattr(encoding, "encode_record", lambda record: encoded_records.append(record) or encode(record))
     for value in (b"shared", b"second"):
         for receive in call.link.watch_callbacks:
             receive(events_frame(6, 7, value=value) if value == b"shared" else events_frame(8, value=value))
-    assert len(fill_calls) == 3
+    assert len(encoded_records) == 3
     assert [
         (response.watch_id, [event.kv.value for event in response.events]) for response in call.take_responses()
     ] == [(number, values) for values in ([b"shared"] * 2, [b"second"]) for number in range(10)]

@@ -16,12 +16,11 @@ from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 from danube_raft.etcd.api import messages
-from danube_raft.etcd.api.records import fill_key_value
 from danube_raft.etcd.files.protobuf import decode_varint
 from danube_raft.kv.events import event_bytes, event_revision
-from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import DELETE_EVENT
-from danube_raft.wire.records import EVENT_KIND, EVENT_PREVIOUS, EVENT_RECORD, KEY, MOD_REVISION, WireEvent
+from danube_raft.wire.protobuf_records import LENGTH_HEADS, WIRE_TYPE_VARINT, encode_record, encode_tombstone
+from danube_raft.wire.records import EVENT_PREVIOUS, EVENT_RECORD, KEY, MOD_REVISION, WireEvent
 
 T = TypeVar("T")
 
@@ -29,6 +28,11 @@ ENVELOPE_OVERHEAD_BYTES: Final = 64
 """Upper bound of the bytes beside the events, in a frame of the node and in a response."""
 CREATED_RESPONSE: Final = messages.WatchResponse(created=True).SerializeToString()
 _ENCODED_FRAGMENT_FLAG: Final = messages.WatchResponse(fragment=True).SerializeToString()
+# The fields `events` of WatchResponse, and `type`, `kv` and `prev_kv` of Event. A put omits its type, which is 0.
+_EVENT_HEADS: Final = LENGTH_HEADS[11]
+_DELETE_TYPE: Final = bytes((1 << 3 | WIRE_TYPE_VARINT, DELETE_EVENT))
+_RECORD_HEADS: Final = LENGTH_HEADS[2]
+_PREVIOUS_RECORD_HEADS: Final = LENGTH_HEADS[3]
 
 
 def _cache_last_result(function: Callable[..., T]) -> Callable[..., T]:
@@ -76,25 +80,19 @@ def max_flow_control_bytes(events: Sequence[WireEvent]) -> int:
 @_cache_last_result
 def encode_events(events: Sequence[WireEvent], oldest_revision: int, earlier_parts: Sequence[SharedPart] = ()) -> bytes:
     """The events of a response, after `earlier_parts`. The events of `oldest_revision` get no previous records."""
-    response = messages.WatchResponse()
-    for event in events:
-        kind = event[EVENT_KIND]
-        record = event[EVENT_RECORD]
-        previous_record = event[EVENT_PREVIOUS]
-        event_message = response.events.add()
+    parts = [part.data for part in earlier_parts]
+    for kind, record, previous_record in events:
         if kind == DELETE_EVENT:
-            event_message.type = kind
-            event_message.kv.key = key_bytes(record[KEY])
-            event_message.kv.mod_revision = record[MOD_REVISION]
+            key_value = encode_tombstone(record)
+            event = _DELETE_TYPE + _RECORD_HEADS[len(key_value)] + key_value
         else:
-            fill_key_value(event_message.kv, record)
-        if previous_record is not None and event_revision(event) != oldest_revision:
-            fill_key_value(event_message.prev_kv, previous_record)
-
-    encoded_events = bytes(response.SerializeToString())
-    if not earlier_parts:
-        return encoded_events
-    return b"".join([*(part.data for part in earlier_parts), encoded_events])
+            key_value = encode_record(record)
+            event = _RECORD_HEADS[len(key_value)] + key_value
+        if previous_record is not None and record[MOD_REVISION] != oldest_revision:
+            key_value = encode_record(previous_record)
+            event += _PREVIOUS_RECORD_HEADS[len(key_value)] + key_value
+        parts += _EVENT_HEADS[len(event)], event
+    return b"".join(parts)
 
 
 @_cache_last_result
