@@ -20,7 +20,14 @@ from danube_raft.wire.declarations import (
     ResultT,
     TextArg,
 )
-from danube_raft.wire.status import MemberChangeProgress, MemberStatus, NodeDiagnostics, NodeStatus, NodeUsage
+from danube_raft.wire.status import (
+    EtcdMemberStatus,
+    MemberChangeProgress,
+    MemberStatus,
+    NodeDiagnostics,
+    NodeStatus,
+    NodeUsage,
+)
 
 
 class _UserRequest(Operation[ResultT], kind=ADMIN, requires=permissions.ANY_USER):
@@ -40,8 +47,10 @@ class StatusResult(NamedTuple):
     status: NodeStatus
 
 
-class StatusOp(_UserRequest[StatusResult], name="status"):
-    """Read a node's status. Result: map of the node's state."""
+class StatusOp(_UserRequest[StatusResult], name="status", added_arguments=1):
+    """Read a node's status. Result: map of the node's state; with `brief`, only what etcd's clients can see of it."""
+
+    brief: BoolArg = False
 
 
 class DiagnosticsResult(NamedTuple):
@@ -189,6 +198,16 @@ class MembersResult(NamedTuple):
 
 class MembersOp(_UserRequest[MembersResult], name="members"):
     """List the members. Result: list with one map per member, and whether this is the leader's view."""
+
+
+class EtcdMembersResult(NamedTuple):
+    """The members that etcd's clients see."""
+
+    members: Sequence[EtcdMemberStatus]
+
+
+class EtcdMembersOp(Operation[EtcdMembersResult], name="etcd_members", kind=READ, requires=permissions.ANY_USER):
+    """Read the members that etcd's clients see. Result: list with one map per member, in the order of their IDs."""
 
 
 class MemberHistoryResult(NamedTuple):

@@ -102,7 +102,7 @@ MAX_ETCD_MEMBER_BYTES = 4_096
 
 
 class EtcdMember(NamedTuple):
-    """A member as etcd's clients see it. `node/consensus/membership/etcd_members.py` has the rules."""
+    """A member as etcd's clients see it. `node/etcd_members.py` has the rules."""
 
     member_id: int
     """An unsigned 64-bit integer. It has no meaning in Raft, so it can outlive the node ID."""

@@ -75,6 +75,7 @@ class StatusRequest(NamedTuple):
 
     id: int
     diagnostics: bool = False
+    brief: bool = False
 
 
 class TransferLeadership(NamedTuple):

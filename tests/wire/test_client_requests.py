@@ -33,7 +33,7 @@ def test_request_header_layout_is_stable():
 
 
 def test_request_header_fields_after_request_id_are_optional():
-    assert client.check((1, "status", 3)) == (1, "status", 3, None, None, None, None, None, None)
+    assert client.check((1, "whoami", 3)) == (1, "whoami", 3, None, None, None, None, None, None)
     with pytest.raises(InvalidArgument):
         client.check((1, "get", 3))
 
@@ -184,6 +184,7 @@ def test_operations_have_expected_read_write_or_internal_kind():
         "lease_confirm",
         "lock_waiter",
         "private_leases",
+        "etcd_members",
         "audit",
         "revisions_before",
         "user_list",

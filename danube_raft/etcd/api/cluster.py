@@ -1,4 +1,4 @@
-"""The Cluster service. `node/consensus/membership/etcd_members.py` describes the members that it lists and changes.
+"""The Cluster service. `node/etcd_members.py` describes the members that it lists and changes.
 
 A membership change takes several requests to the leader, and continues without this call once it has started. From then
 on, every error says that the outcome is unknown. Any other error means that the call has changed nothing.
@@ -7,7 +7,7 @@ on, every error says that the outcome is unknown. Any other error means that the
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from time import monotonic
 from typing import Any
@@ -36,11 +36,12 @@ from danube_raft.wire.cluster_operations import (
     TOO_MANY_RESERVATIONS,
     ChangeEtcdMembersOp,
     ChangeMembersOp,
+    EtcdMembersOp,
     LeadershipPollOp,
 )
 from danube_raft.wire.entry import EtcdMember
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
-from danube_raft.wire.status import MemberChangeProgress, NodeStatus
+from danube_raft.wire.status import EtcdMemberStatus, MemberChangeProgress, NodeStatus
 
 MAX_MEMBER_ID = (1 << 64) - 1
 # The pause between two requests is a quarter of the call's duration so far, within these bounds.
@@ -53,22 +54,25 @@ DEFAULT_MEMBER_CHANGE_TIMEOUT_MS = 60_000
 """The timeout of a call without a deadline."""
 
 
-def _fill_member_list(response: Any, reply: WireReply, except_member_id: int = 0) -> Any:
-    """Add the members in a status reply to a response. As in etcd, its header has no revision."""
-    status = parse_status(reply)
-    if "etcd_members" not in status:
-        raise server_error(Status.UNAVAILABLE, "the node is still reading its log")
-    for member in status["etcd_members"]:
-        if member["member_id"] != except_member_id:
-            response.members.add(
-                ID=member["member_id"],
-                name=member["name"],
-                peerURLs=member["peer_urls"],
-                clientURLs=member["client_urls"],
-                isLearner=member["is_learner"],
-            )
+def _fill_member_list(response: Any, reply: WireReply, members: Iterable[EtcdMemberStatus]) -> Any:
+    """Add the members to a response. As in etcd, its header has no revision."""
+    for member in members:
+        response.members.add(
+            ID=member["member_id"],
+            name=member["name"],
+            peerURLs=member["peer_urls"],
+            clientURLs=member["client_urls"],
+            isLearner=member["is_learner"],
+        )
     with_header(response, reply).header.revision = 0
     return response
+
+
+def _parse_members(status_reply: WireReply) -> Sequence[EtcdMemberStatus]:
+    status = parse_status(status_reply)
+    if "etcd_members" not in status:
+        raise server_error(Status.UNAVAILABLE, "the node is still reading its log")
+    return status["etcd_members"]
 
 
 def _has_lost_member_id(status: NodeStatus, member_id: int) -> bool:
@@ -78,11 +82,14 @@ def _has_lost_member_id(status: NodeStatus, member_id: int) -> bool:
 
 
 def list_members(request: Any) -> Procedure:
-    """Serve MemberList."""
+    """Serve MemberList. Unlike a read, the status is available on a node that has yet to join or catch up."""
     if request.linearizable:
-        yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE, user=OBSERVER)
-    reply = yield from read_status_as_admin(OBSERVER)
-    return _fill_member_list(messages.MemberListResponse(), reply)
+        reply = yield NodeRequest(EtcdMembersOp(), LINEARIZABLE, user=OBSERVER)
+        members = EtcdMembersOp.read_result(reply[REPLY_RESULT:]).members
+    else:
+        reply = yield from read_status_as_admin(OBSERVER)
+        members = _parse_members(reply)
+    return _fill_member_list(messages.MemberListResponse(), reply, members)
 
 
 class _MemberChange:
@@ -109,9 +116,10 @@ class _MemberChange:
             if change.action == "remove":
                 # The removed member may be this node, which can then no longer reach a quorum.
                 status_reply = yield from read_status_as_admin()
-                return _fill_member_list(response, status_reply, except_member_id=change.member_id)
+                members = [each for each in _parse_members(status_reply) if each["member_id"] != change.member_id]
+                return _fill_member_list(response, status_reply, members)
             status_reply = yield from self._read_members_after_change(reply)
-            return _fill_member_list(response, status_reply)
+            return _fill_member_list(response, status_reply, _parse_members(status_reply))
         except EtcdError as error:
             # No request can change a member that does not exist.
             if not self._may_have_started or error.code == MemberNotFound.code:

@@ -33,14 +33,15 @@ ALARM_GET, ALARM_ACTIVATE, ALARM_DEACTIVATE = range(3)
 MIN_REPORTED_DB_BYTES: Final = 4_096
 EMPTY_STORE_HASH: Final = 1
 """The hash of an empty store. It is not 0, because JSON responses omit zero values."""
+_BRIEF_STATUS: Final = StatusOp(brief=True)
 
 
 def read_status_as_admin(user: bytes | None = None) -> Generator[NodeRequest, WireReply, WireReply]:
-    """The node's status with its admin-only fields, because etcd shows the size of the store to every user."""
-    reply = yield NodeRequest(StatusOp(), user=user)
+    """The brief status with its admin-only fields, because etcd shows the size of the store to every user."""
+    reply = yield NodeRequest(_BRIEF_STATUS, user=user)
     if "state_bytes" in parse_status(reply):
         return reply
-    return (yield NodeRequest(StatusOp(), user=INTERNAL_SUPERUSER))
+    return (yield NodeRequest(_BRIEF_STATUS, user=INTERNAL_SUPERUSER))
 
 
 def _require_root() -> Generator[NodeRequest, WireReply, None]:

@@ -85,8 +85,10 @@ MAX_APPLY_DELAY_MS = 5
 """The maximum delay of committed entries to the kv-server, if no client or read on this node is waiting for them.
 
 Each message wakes the kv-server, which costs several times as much as applying one more write."""
-_DATA_PATH_MESSAGES = frozenset((local.Durable, local.Propose, local.ReadIndex, local.Applied, local.LogChunk))
-"""Local messages that concern only ordinary writes and reads."""
+_DATA_PATH_MESSAGES = frozenset(
+    (local.Durable, local.Propose, local.ReadIndex, local.Applied, local.LogChunk, local.StatusRequest)
+)
+"""Local messages that concern only ordinary writes and reads, including reads of the status."""
 _DISPENSABLE_MESSAGES = (peer.ReportRequest, peer.Ping, peer.VoterState)
 """Peer messages whose loss does not concern replication."""
 
@@ -188,7 +190,7 @@ class Consensus(Handler):
             self._history_check,
             self._history_responder,
             self._data_losses,
-            ReportRelay(state, self.report, self._diagnostics),
+            ReportRelay(state, self.report, self._report_briefly, self._diagnostics),
             DiskStall(state, snapshots.oldest_chunk_age_ms),
             spare_voters,
         )
@@ -496,6 +498,21 @@ class Consensus(Handler):
 
         for collaborator in self._collaborators:
             status.update(collaborator.report(core, now))
+        status.update(self._state.condition.status_fields())
+        return status
+
+    def _report_briefly(self, now: int) -> ConsensusStatus:
+        """Return the leader, the members and the causes of alarms (`node/alarms.py`)."""
+        core = self._state.core
+        if core is None:
+            return self.report(now)
+        status: ConsensusStatus = {
+            "leader_id": core.leader_id,
+            "commit_index": core.commit_index,
+            "members": self._known_nodes.member_statuses(core, now),
+            "low_space_node_ids": self._state.heartbeats.low_space_node_ids,
+            **self._discovery.report(core, now),
+        }
         status.update(self._state.condition.status_fields())
         return status
 

@@ -22,10 +22,11 @@ from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
 @dataclass
 class ReportRelay(Collaborator):
-    """`_read_status` and `_read_diagnostics` return this process's part of these reports."""
+    """The three functions return this process's part of these reports."""
 
     _state: ConsensusState
     _read_status: Callable[[int], ConsensusStatus]
+    _read_brief_status: Callable[[int], ConsensusStatus]
     _read_diagnostics: Callable[[int], ConsensusDiagnostics]
 
     def __post_init__(self) -> None:
@@ -40,7 +41,8 @@ class ReportRelay(Collaborator):
 
     def _on_status_request(self, message: local.StatusRequest, now: int) -> None:
         # Respond immediately: a status report needs neither the log nor the state.
-        status = self._read_diagnostics(now) if message.diagnostics else self._read_status(now)
+        read_status = self._read_brief_status if message.brief else self._read_status
+        status = self._read_diagnostics(now) if message.diagnostics else read_status(now)
         self._state.outbox.append((KV, local.StatusReply(message.id, status)))
 
     def _on_kv_message(self, message: local.FetchReport | local.PackedReport, now: int) -> None:

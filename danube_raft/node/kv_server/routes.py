@@ -145,6 +145,7 @@ def build_routes(replica: Replica, services: Sequence[Service]) -> tuple[Route, 
         # The cluster
         Route("members", members.queue_request),
         Route("member_history", members.queue_request),
+        Route("etcd_members", reads.read, query=members.read_etcd_members),
         Route("change_members", members.queue_request),
         Route("change_etcd_members", members.queue_request),
         Route("leadership_poll", leadership.serve_poll),

@@ -345,6 +345,7 @@ NATIVE_CASES = (
         differs_by_caller=True,
     ),
     # The cluster and its users
+    Case("etcd-members", lambda _: [native("etcd_members")], caller_count=3_000),
     Case("status", lambda _: [native("status"), native("members"), native("member_history")], caller_count=3_000),
     Case(
         "identity",

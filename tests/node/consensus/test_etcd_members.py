@@ -5,7 +5,7 @@ import random
 import pytest
 
 from danube_raft.node.consensus.membership.etcd_member_requests import MAX_RESERVATIONS, WAITING_FOR_CATCH_UP_MESSAGE
-from danube_raft.node.consensus.membership.etcd_members import list_members
+from danube_raft.node.etcd_members import list_members
 from danube_raft.wire.cluster_operations import (
     INVALID_MEMBER_URLS,
     NOT_A_LEARNER,

@@ -57,7 +57,7 @@ REQUIRED_LEVEL = {
     **dict.fromkeys(
         ("watch_credit", "watch_cancel", "watch_progress", "watch_positions", "watch_heartbeat",
          "leadership_poll", "members", "audit", "revisions_before",
-         "member_history", "status", "whoami"),
+         "member_history", "etcd_members", "status", "whoami"),
         NO_PERMISSIONS,
     ),
     **dict.fromkeys(

@@ -11,7 +11,7 @@ from danube_raft import errors
 from danube_raft.config import Config
 from danube_raft.config.peer_urls import configured_etcd_member, find_reservation, rows_with_several_urls
 from danube_raft.node.boot import pack_bootstrap_configuration
-from danube_raft.node.consensus.membership.etcd_members import list_members
+from danube_raft.node.etcd_members import list_members
 from danube_raft.wire import local
 from danube_raft.wire.entry import (
     KIND_CONFIGURATION,

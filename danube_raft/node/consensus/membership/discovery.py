@@ -38,10 +38,10 @@ from danube_raft.config.peer_urls import (
 )
 from danube_raft.errors import ConfigInvalid, RaftStateLost, RemovedFromCluster
 from danube_raft.kv.limits import FEATURE_LEVEL
+from danube_raft.node import etcd_members
 from danube_raft.node.boot import reply_to_prepare_init
 from danube_raft.node.condition import BLOCKED_BY_OTHER_CLUSTER, OTHER_CLUSTER, REPLACED_CLUSTER
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
-from danube_raft.node.consensus.membership import etcd_members
 from danube_raft.node.consensus.membership.address_claims import OwnAddressClaim
 from danube_raft.node.consensus.membership.id_claims import is_copy_rejection
 from danube_raft.node.consensus.membership.member_changes import MemberChanges

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from danube_raft.config import Config, is_address, normalize_addresses
 from danube_raft.config.peer_urls import peer_url_address, peer_url_addresses
 from danube_raft.errors import InvalidArgument, MemberExists, MemberNotFound, MembersChanging, Rejected
+from danube_raft.node import etcd_members
 from danube_raft.node.consensus.collaborator import ConsensusState
-from danube_raft.node.consensus.membership import etcd_members
 from danube_raft.node.consensus.membership.member_changes import (
     CHANGE_IN_PROGRESS_MESSAGE,
     MemberChanges,

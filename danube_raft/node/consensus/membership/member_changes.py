@@ -26,9 +26,10 @@ from contextlib import suppress
 from danube_raft.config import NEVER, are_member_addresses, is_address, is_same_address
 from danube_raft.config.peer_urls import find_reservation
 from danube_raft.errors import DanubeRaftError, MembersChanging, NoLeader, Rejected
+from danube_raft.node import etcd_members
 from danube_raft.node.client_addresses import find_by_client_address
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
-from danube_raft.node.consensus.membership import address_claims, etcd_members
+from danube_raft.node.consensus.membership import address_claims
 from danube_raft.node.consensus.membership.address_claims import AddressClaims, find_owners
 from danube_raft.node.consensus.membership.id_claims import COPY_OF, IdClaims
 from danube_raft.node.consensus.peers.address_queries import AddressQueries

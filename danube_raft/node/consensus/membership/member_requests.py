@@ -45,7 +45,6 @@ from danube_raft.node.consensus.membership.etcd_member_requests import (
     build_progress,
     check_leader_is_connectable,
 )
-from danube_raft.node.consensus.membership.etcd_members import member_row
 from danube_raft.node.consensus.membership.id_claims import is_copy_rejection
 from danube_raft.node.consensus.membership.member_changes import (
     KNOWN_AS,
@@ -58,6 +57,7 @@ from danube_raft.node.consensus.membership.member_changes import (
 from danube_raft.node.consensus.peers.address_queries import AddressQueries, QueryResult
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.snapshots.snapshot_coordinator import SnapshotCoordinator
+from danube_raft.node.etcd_members import member_row
 from danube_raft.raft.core import Core
 from danube_raft.raft.transfer import TRANSFERRING
 from danube_raft.wire import local, peer

@@ -69,7 +69,7 @@ _BLOCKING_OPERATIONS: Final = (
 )
 """Operations that block by design, and are not ranked among the slowest requests."""
 MONITORING_OPERATIONS: Final = frozenset(
-    ("status", "diagnostics", "usage", "members", "member_report", "member_history", "whoami")
+    ("status", "diagnostics", "usage", "members", "etcd_members", "member_report", "member_history", "whoami")
 )
 """What `doctor`, `top` and the web UI poll. These requests do not count as load."""
 

@@ -1,30 +1,40 @@
-"""Serves `members`, `member_history` and membership changes.
+"""Serves `members`, `member_history`, `etcd_members` and membership changes.
 
 Only the leader tracks each member's progress and can change the membership, so consensus forwards a LeaderRequest
 to it. Identical requests of the same event-loop iteration share a LeaderRequest. A query is retried until the
 result arrives, because it can be lost in a leader change. A change is sent only once, and its client retries it:
 otherwise the leader could reject one duplicate and apply another, and the client would see only the rejection.
+
+`etcd_members` has no progress, so it is an ordinary read of the applied configuration.
 """
 
 from __future__ import annotations
 
 import itertools
+from functools import lru_cache
 
 from danube_raft.errors import Timeout, Uncertain, from_wire
+from danube_raft.node.etcd_members import add_announced_urls, list_members
 from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.retry_backoff import RetryBackoff
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.wire.client import ARGS, OP
-from danube_raft.wire.cluster_operations import MembersOp, MembersResult
+from danube_raft.wire.cluster_operations import EtcdMembersResult, MembersOp, MembersResult
 from danube_raft.wire.codec import WireArray
+from danube_raft.wire.entry import unpack_configuration
 from danube_raft.wire.local import LeaderRequest, LeaderResult
-from danube_raft.wire.status import MemberStatus
+from danube_raft.wire.status import EtcdMemberStatus, MemberStatus
 
 MEMBER_CHANGE_OPS = ("change_members", "change_etcd_members")
 MEMBER_QUERY_RETRY_MS = 300
 MEMBER_CHANGE_TIMEOUT_MS = 1_000
 """A membership change fails as Uncertain if the leader does not respond within this time."""
+
+
+@lru_cache(maxsize=1)
+def _list_etcd_members(packed_configuration: bytes) -> tuple[EtcdMemberStatus, ...]:
+    return tuple(list_members(unpack_configuration(packed_configuration))) if packed_configuration else ()
 
 
 class MemberService(Service):
@@ -42,6 +52,12 @@ class MemberService(Service):
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
         self._backoff.reset()
+
+    def read_etcd_members(self, request: ClientRequest) -> tuple[EtcdMembersResult, int]:  # noqa: ARG002
+        """Return the result of `etcd_members`, and the number of members."""
+        machine = self._replica.machine
+        members = add_announced_urls(_list_etcd_members(machine.configuration), machine.etcd_urls)
+        return EtcdMembersResult(members), len(members)
 
     def queue_request(self, request: ClientRequest, now: int) -> None:
         op_and_args = (request.fields[OP], *request.fields[ARGS:])

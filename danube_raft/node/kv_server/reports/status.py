@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 import operator
 from collections.abc import Callable
 from typing import Final, cast
 
+from danube_raft.node.etcd_members import add_announced_urls
 from danube_raft.node.handler import KV
 from danube_raft.node.histogram import Histogram, Samples
 from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
@@ -17,12 +19,11 @@ from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.system.host import Host
 from danube_raft.version import __version__, describe_interpreter
 from danube_raft.wire.client import OP
-from danube_raft.wire.cluster_operations import DiagnosticsResult, StatusResult
+from danube_raft.wire.cluster_operations import DiagnosticsResult, StatusOp, StatusResult
 from danube_raft.wire.local import StatusReply, StatusRequest
 from danube_raft.wire.status import (
     ConsensusDiagnostics,
     ConsensusStatus,
-    EtcdMemberStatus,
     KvStatus,
     NodeDiagnostics,
     NodeStatus,
@@ -88,24 +89,22 @@ class StatusService(Service):
         self._get_kv_status = kv_status
         self._access = access
         self._pending_requests = PendingRequests[int](QueueLimit(replica.config, "status requests"))
-        self._next_status_request_id = 1
-        self._unsent_request_ids: set[int] = set()
-        """StatusRequest IDs to send in this iteration: the next ID for `status`, that ID plus 1 for `diagnostics`."""
+        self._status_request_ids = itertools.count(1)
+        self._unsent_requests: dict[tuple[bool, bool], StatusRequest] = {}
+        """The requests to send in this iteration, by their options."""
 
     def queue_request(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
-        status_request_id = self._next_status_request_id
-        if request.fields[OP] == DIAGNOSTICS_OP:
-            status_request_id += 1
-        self._pending_requests.add(status_request_id, request)
-        self._unsent_request_ids.add(status_request_id)
+        is_for_diagnostics = request.fields[OP] == DIAGNOSTICS_OP
+        is_brief = not is_for_diagnostics and request.parse(StatusOp).brief
+        options = is_for_diagnostics, is_brief
+        status_request = self._unsent_requests.get(options) or StatusRequest(next(self._status_request_ids), *options)
+        self._pending_requests.add(status_request.id, request)
+        self._unsent_requests[options] = status_request
         self.wake()
 
     def tick(self, now: int) -> None:  # noqa: ARG002
-        for status_id in sorted(self._unsent_request_ids):
-            is_for_diagnostics = status_id > self._next_status_request_id
-            self._replica.send(StatusRequest(status_id, is_for_diagnostics))
-        self._unsent_request_ids.clear()
-        self._next_status_request_id += 2
+        self._replica.send(*self._unsent_requests.values())
+        self._unsent_requests.clear()
 
     def exclude_from_samples(self, serve: Callable[[ClientRequest, int], None]) -> Callable[[ClientRequest, int], None]:
         """Wrap the handler of a monitoring operation. Other requests thus pay nothing for the distinction."""
@@ -127,12 +126,18 @@ class StatusService(Service):
     def _on_status_reply(self, message: StatusReply, now: int) -> None:
         answered = self._pending_requests.pop_matching(lambda status_id: status_id == message.id)
         requests = [request for _, request in answered]
-        if requests and requests[0].fields[OP] == DIAGNOSTICS_OP:
+        if not requests:
+            return
+        if requests[0].fields[OP] == DIAGNOSTICS_OP:
             diagnostics = self.build_diagnostics(cast("ConsensusDiagnostics", message.status), now)
             for request in requests:
                 self._replica.respond(request, DiagnosticsResult(diagnostics))
         else:
-            self._respond_with_status(requests, cast("ConsensusStatus", message.status), now)
+            consensus_status = cast("ConsensusStatus", message.status)
+            if requests[0].parse(StatusOp).brief:
+                self._respond_with_status(requests, self._build_brief_status(consensus_status))
+            else:
+                self._respond_with_status(requests, self.build_status(consensus_status, now))
 
     def build_diagnostics(self, consensus_diagnostics: ConsensusDiagnostics, now: int) -> NodeDiagnostics:
         """Return the result of `diagnostics`."""
@@ -166,21 +171,30 @@ class StatusService(Service):
             "counters": {**consensus_status.get("counters", {}), **kv_status["counters"]},
         }
 
+    def _build_brief_status(self, consensus_status: ConsensusStatus) -> NodeStatus:
+        """Return the progress, the size and the causes of alarms (`node/alarms.py`), for an admin."""
+        replica = self._replica
+        machine = replica.machine
+        status = {
+            "node_id": replica.identity.node_id,
+            "applied_index": machine.applied_index,
+            "state_bytes": machine.quota_used_bytes,
+            "quota_bytes": machine.quota_bytes,
+            "alarms": machine.alarms.active,
+            **consensus_status,
+            **self._add_announced_urls(consensus_status),
+            **self._memory.report(),
+            **replica.store_condition.status_fields(),
+            "full": machine.is_full,
+        }
+        return cast("NodeStatus", status)
+
     def _add_announced_urls(self, consensus_status: ConsensusStatus) -> ConsensusStatus:
-        """Fill in the client URL of each member that has no row."""
         if "etcd_members" not in consensus_status:
             return {}
-        urls = self._replica.machine.etcd_urls
-        members: list[EtcdMemberStatus] = []
-        for member in consensus_status["etcd_members"]:
-            if member["client_urls"] or member["node_id"] not in urls:
-                members.append(member)
-            else:
-                members.append({**member, "client_urls": (urls[member["node_id"]],)})
-        return {"etcd_members": members}
+        return {"etcd_members": add_announced_urls(consensus_status["etcd_members"], self._replica.machine.etcd_urls)}
 
-    def _respond_with_status(self, requests: list[ClientRequest], consensus_status: ConsensusStatus, now: int) -> None:
-        result = self.build_status(consensus_status, now)
+    def _respond_with_status(self, requests: list[ClientRequest], result: NodeStatus) -> None:
         # Consensus omits most fields until the log-writer has read the log.
         non_admin_status = cast(
             "NodeStatus", {name: result[name] for name in NON_ADMIN_STATUS_FIELDS if name in result}

@@ -13,12 +13,12 @@ Invariants:
 - A node that joins because of a reservation becomes a member only in the entry that consumes the reservation.
 
 A node's settings determine its name and its client URLs. As in etcd, they determine its peer URLs only initially.
-`member_changes.py` and `etcd_member_requests.py` decide when the table changes.
+`member_changes.py` and `etcd_member_requests.py` in `consensus/membership/` decide when the table changes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from danube_raft.config import normalize_address, normalize_addresses
 from danube_raft.config.peer_urls import find_reservation, has_peer_url, peer_url_addresses
@@ -45,6 +45,19 @@ def list_members(configuration: Configuration) -> list[EtcdMemberStatus]:
             )
             statuses.append(_build_status(row, member.kind == LEARNER))
     return sorted(statuses, key=lambda status: status["member_id"])
+
+
+def add_announced_urls(
+    members: Sequence[EtcdMemberStatus], url_by_node_id: Mapping[int, str]
+) -> list[EtcdMemberStatus]:
+    """Fill in the client URL of each member that has no row."""
+    completed_members: list[EtcdMemberStatus] = []
+    for member in members:
+        if member["client_urls"] or member["node_id"] not in url_by_node_id:
+            completed_members.append(member)
+        else:
+            completed_members.append({**member, "client_urls": (url_by_node_id[member["node_id"]],)})
+    return completed_members
 
 
 def _build_status(row: EtcdMember, is_learner: bool) -> EtcdMemberStatus:
