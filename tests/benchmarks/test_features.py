@@ -104,6 +104,14 @@ def test_summary_has_the_geometric_mean_and_the_worst_row_and_omits_failed_rows(
     assert "| go | danube-raft | 2 | 2.00 | 0.50: list, 9,000 |" in tables
 
 
+def test_costs_stand_beside_those_at_the_large_size():
+    runs = [
+        Run("list", DANUBE, dict.fromkeys(report.COST_TITLES, cost), size, "go")
+        for size, cost in ((90_000, 30), (9_000, 2.5))
+    ]
+    assert "| list | danube-raft | 9,000 → 90,000 | 2.5 → 30 | 2.5 → 30 |" in report.format_costs(runs, [])
+
+
 def test_stores_take_turns_and_a_failed_row_does_not_lose_the_next(tmp_path):
     jobs = []
     plan = Plan({"python": INTERFACE, "req": INTERFACE}, rounds=2, seconds=0)
@@ -124,12 +132,12 @@ def test_invalid_option_is_a_usage_error(arguments):
 
 @pytest.mark.process
 @pytest.mark.needs_tools("go")
-def test_real_stores_are_timed_and_the_record_shows_the_same_tables(tmp_path, monkeypatch, capsys):
+def test_real_stores_are_timed_and_the_record_shows_the_same_tables(tmp_path, monkeypatch, capfd):
     monkeypatch.setattr(cases, "LARGE_STORE_KEYS", (1_000, 1_000))
     record = str(tmp_path / "record.json")
     options = ["--interfaces", "go", "cli", "--rounds=1", "--seconds=0", "--record", record]
     assert command.main(["get", "txn-puts", *options]) == 0
-    tables = capsys.readouterr().out
+    tables = capfd.readouterr().out
 
     runs = Results.read(tmp_path / "record.json").runs
     rows = report.group_rows(runs)
@@ -137,4 +145,4 @@ def test_real_stores_are_timed_and_the_record_shows_the_same_tables(tmp_path, mo
     assert [row.feature for row in rows["cli"]] == ["get", "txn-puts", "txn-puts"]
     assert all(row.ratios(DANUBE) for row in (*rows["go"], *rows["cli"]))
     assert command.main(["--show", record]) == 0
-    assert capsys.readouterr().out == tables
+    assert capfd.readouterr().out == tables

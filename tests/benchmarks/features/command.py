@@ -26,7 +26,7 @@ from tests.benchmarks.features.stores import Store, store_argument
 from tests.benchmarks.results import Results
 from tests.benchmarks.systems import BASELINE, DANUBE, ETCD, System
 
-DEFAULT_SECONDS, DEFAULT_ROUNDS = 0.15, 3
+DEFAULT_SECONDS, DEFAULT_ROUNDS = 0.1, 3
 TENFOLD_SECONDS, TENFOLD_ROUNDS = 1.0, 1
 
 

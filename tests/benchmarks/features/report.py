@@ -15,7 +15,13 @@ from tests.benchmarks.results import Run
 from tests.benchmarks.systems import BASELINE, DANUBE, ETCD, Figures
 
 MISSING, FAILED = "–", "failed"
+COSTS_LEGEND = (
+    "Each cell has the large size, and then ten times that. CPU time is per timed operation. It includes the job's "
+    "preparation and warm-up, which weigh more where a run has few operations."
+)
 COST_TITLES = {
+    "ops_per_s": "ops/s",
+    "operations": "operations",
     "nodes_cpu_ms_per_op": "nodes' CPU, ms",
     "driver_cpu_ms_per_op": "driver's CPU, ms",
     "nodes_peak_mib": "nodes' peak, MiB",
@@ -79,9 +85,9 @@ def format_rates(runs: Sequence[Run]) -> str:
 
 def format_costs(runs: Sequence[Run], skipped: Sequence[Case]) -> str:
     """A table for each interface, with the costs at the large size and at ten times that."""
-    header = ["feature", "store", "size", "ops/s", *COST_TITLES.values()]
+    header = ["feature", "store", "size", *COST_TITLES.values()]
     stores = _list_stores(runs)
-    parts = ["Each cell has the large size, and then ten times that. CPU time is per operation, with its preparation."]
+    parts = [COSTS_LEGEND]
     for interface, rows in group_rows(runs).items():
         lines = []
         for feature in dict.fromkeys(row.feature for row in rows):
@@ -107,7 +113,7 @@ def _format_rate_cells(row: Row, stores: Sequence[str], compared: Sequence[str])
 
 def _format_cost_cells(rows: Sequence[Row], store: str) -> list[str]:
     sizes = " → ".join(f"{row.size:,}" for row in rows)
-    figures = [" → ".join(_format_median(row, store, name) for row in rows) for name in ("ops_per_s", *COST_TITLES)]
+    figures = [" → ".join(_format_median(row, store, name) for row in rows) for name in COST_TITLES]
     return [sizes, *figures]
 
 

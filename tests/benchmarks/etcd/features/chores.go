@@ -1,8 +1,10 @@
 package main
 
 import (
+	"errors"
 	"slices"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
@@ -69,6 +71,10 @@ func clearScratch(j job) int64 {
 
 func compact(job) int64 {
 	revision := currentRevision()
-	must(client.Compact(ctx, revision, clientv3.WithCompactPhysical()))
+	_, err := client.Compact(ctx, revision, clientv3.WithCompactPhysical())
+	// danube-raft also compacts by itself.
+	if !errors.Is(err, rpctypes.ErrCompacted) {
+		check(err)
+	}
 	return revision
 }
