@@ -49,6 +49,7 @@ from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusR
 from danube_raft.wire.status import EtcdStatus, NodeStatus, TableUsage
 
 RETRY_DELAY_S = 0.1
+FIRST_RETRY_DELAY_S = 0.01
 AUTH_POLL_INTERVAL_S = 0.5
 """How often a port with a client CA checks whether authentication is enabled."""
 GC_THRESHOLD = 50_000
@@ -220,13 +221,15 @@ class _EtcdProcess:
 
         Returns False if the node stops first.
         """
+        delay_s = FIRST_RETRY_DELAY_S
         while not self._stop_event.is_set():
             status = await self._query_node_status()
             is_about_to_be_listed = status.get("leader_id") and status.get("etcd_member_pending")
             if status.get("feature_level", features.BASE) >= features.MIN_FEATURE_LEVEL and not is_about_to_be_listed:
                 return True
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stop_event.wait(), RETRY_DELAY_S)
+                await asyncio.wait_for(self._stop_event.wait(), delay_s)
+            delay_s = min(1.25 * delay_s, RETRY_DELAY_S)
         return False
 
     async def _query_node_status(self) -> NodeStatus:
