@@ -15,17 +15,14 @@ _TRAILING_NOTES = re.compile(r"  \[([^\[\]]*)\]$")
 """What typer appends to a description, such as `[default: 1; x>=1]`."""
 
 
-def apply_help_format(command: Any) -> Any:
-    """Format the parameters of a command and its subcommands. Returns the command."""
+def apply_help_format(command: Any) -> None:
+    """Format the parameters of a command."""
     for parameter in command.params:
         # The epilog of `danube-raft --help` explains how the environment variables are named.
         parameter.show_envvar = False
         parameter.get_help_record = partial(_format_help_row, parameter, type(parameter).get_help_record)
         if parameter.param_type_name == "argument":
             parameter.get_usage_pieces = partial(_format_usage, parameter)
-    for subcommand in getattr(command, "commands", {}).values():
-        apply_help_format(subcommand)
-    return command
 
 
 def _format_argument_name(argument: Any) -> str:

@@ -1,4 +1,4 @@
-"""Builds the command tree and reports errors.
+"""Defines the root command and reports errors. `command_table.py` lists the other commands.
 
 Every error produces one line on stderr that starts with `error:`, and an exit code from `exit_codes.py`. A traceback is
 a bug. To keep `--help` fast, typer is the only slow import here: each command imports its dependencies when it runs.
@@ -22,33 +22,9 @@ from danube_raft.node.system.garbage_collection import defer_garbage_collection
 from danube_raft.node.system.inherited import reset_inherited_state
 from danube_raft.node.system.terminal import protect_terminals
 
-from . import ui
-from .bench.command import bench
-from .commands import (
-    cluster,
-    compact,
-    digest,
-    export,
-    history,
-    key,
-    kv,
-    lease,
-    lock,
-    members,
-    node,
-    quota,
-    role,
-    snapshot,
-    txn,
-    user,
-    watch,
-)
+from .command_table import prepare_parameters
 from .consistency import suggest_stale_get
-from .diagnostics import doctor, top
 from .exit_codes import FAILED, INTERRUPTED, SUCCESS, USAGE, exit_code
-from .help_format import apply_help_format
-from .migrate.command import import_
-from .option_values import check_option_values
 from .options import (
     DataDirOption,
     EndpointsOption,
@@ -59,8 +35,7 @@ from .options import (
     require_subcommand,
 )
 from .output import configure_stdout_encoding, escape_controls
-from .restore.command import restore
-from .suggestions import OPTION_SUGGESTIONS, SuggestingGroup
+from .suggestions import OPTION_SUGGESTIONS
 from .tasks import TaskGroup
 
 NAME = "danube-raft"
@@ -86,15 +61,6 @@ app = typer.Typer(
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
 )
-for _command in (
-    kv.get, kv.ls, kv.put, kv.delete, kv.cas, kv.next_id, txn.txn, watch.watch, lock.lock, lock.elect, import_,
-    export.export, history.history, restore, ui.ui, doctor.doctor, top.top, digest.digest, bench, compact.compact,
-):  # fmt: skip
-    _command_class = lock.LockCommand if _command in (lock.lock, lock.elect) else None
-    app.command(_command.__name__.strip("_").replace("_", "-"), cls=_command_class)(_command)
-for _module in (lease, members, node, cluster, quota, snapshot, key, user, role):
-    app.add_typer(_module.app, cls=SuggestingGroup)
-app.add_typer(role.auth_app, cls=SuggestingGroup)
 
 
 def _print_version(is_requested: bool) -> None:
@@ -191,7 +157,8 @@ def _run(arguments: list[str]) -> int:
         print_error("standard output is closed")
         return FAILED
 
-    command = check_option_values(apply_help_format(get_command(app)))
+    command = get_command(app)
+    prepare_parameters(command)
     if COMPLETION_VARIABLE in os.environ:
         command.main(arguments, NAME)  # prints the completions and exits
 

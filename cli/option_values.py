@@ -26,16 +26,13 @@ OPTIONS_WITH_EMPTY_VALUE = frozenset(
 """An empty value is data, confirms nothing, or turns off an access key, a port or an advertised address."""
 
 
-def check_option_values(command: Any) -> Any:
-    """Apply the rules to the options of a command and its subcommands. Returns the command."""
+def check_option_values(command: Any) -> None:
+    """Apply the rules to the options of a command."""
     for option in command.params:
         has_values = option.param_type_name == "option" and (option.secondary_opts or not option.is_flag)
         if has_values and option.opts[0] not in OVERRIDABLE_OPTIONS:
             option.add_to_parser = partial(_collect_every_occurrence, option)
             option.handle_parse_result = partial(_handle_occurrences, option)
-    for subcommand in getattr(command, "commands", {}).values():
-        check_option_values(subcommand)
-    return command
 
 
 def _collect_every_occurrence(option: Any, parser: Any, _context: Any) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from .command_table import CommandTable
 from .suggestions import SuggestingGroup
 
 COMMANDS_BY_TASK = {
@@ -19,6 +20,10 @@ COMMANDS_BY_TASK = {
 
 class TaskGroup(SuggestingGroup):
     """The root command, whose help has one list of commands per task."""
+
+    def __init__(self, **arguments: Any) -> None:
+        super().__init__(**arguments)
+        self.commands = CommandTable()  # type: ignore[assignment]  # no command is added later
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Override click's single list."""

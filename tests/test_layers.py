@@ -265,7 +265,7 @@ def test_cli_packages_have_no_import_cycles():
         importer = path.relative_to(ROOT / "cli").parts[0].removesuffix(".py")
         imported = {module.split(".")[1] for module in _imported_modules(path) if module.startswith("cli.")}
         graph.setdefault(importer, set()).update(imported - {importer})
-    assert "commands" in graph["main"]
+    assert "command_table" in graph["main"]
     TopologicalSorter(graph).prepare()
 
 

@@ -35,7 +35,6 @@ from danube_raft.storage.snapshot_file import SUFFIX, SnapshotMeta
 
 from ..progress import ProgressBar
 from ..stream import DESCRIPTOR_DIRECTORY, STDIO_PATH, move_to_memory_if_disk_is_full, staged_output, temporary_file
-from .snapshot_date import date_stale_snapshot
 from .snapshot_download import check_writable
 
 _OBJECT_SUFFIXES = (SUFFIX, ENCRYPTED_SUFFIX)
@@ -87,6 +86,8 @@ def save_to_target(
         endpoint, meta = download(snapshot_path)
 
         if not name and is_stale:
+            from .snapshot_date import date_stale_snapshot
+
             started_at = date_stale_snapshot(location, snapshot_path, meta, started_at)
         name = name or backup_name(meta.cluster_id, started_at, is_encrypted=bool(recipients))
 

@@ -21,7 +21,8 @@ follow a command that accepts them; such a command names them under "Shared opti
 
 def render_blocks() -> Iterator[str]:
     """The blocks of the page."""
-    root = apply_help_format(main.get_command(main.app))
+    root = main.get_command(main.app)
+    apply_help_format(root)
     root_context = _make_context(root, None, main.NAME)
     contexts_by_task = {
         task: [_make_context(root.commands[name], root_context, name) for name in names]

@@ -292,13 +292,15 @@ def preload_command_line():
     """Do the work that all commands have in common."""
     module = importlib.import_module("danube_raft_cli.main")
     module.get_command = cache(module.get_command)
-    for name in ("apply_help_format", "hide_env_variables"):  # of this checkout, and of the releases
+    for name in ("apply_help_format", "hide_env_variables"):  # of the releases
         if hasattr(module, name):
             setattr(module, name, cache(getattr(module, name)))
-    # A usage error builds the command tree and loads the validators.
+    # A usage error loads the validators.
     with redirect_stderr(io.StringIO()), suppress(SystemExit):
         module.main(["get", "/key", "--limit", "invalid"])
-    module.get_command(module.app).commands["node"].commands["start"].make_context("start", [])
+    # This builds every command.
+    commands = dict(module.get_command(module.app).commands)
+    commands["node"].commands["start"].make_context("start", [])
     gc.freeze()
 
 
