@@ -10,6 +10,7 @@ import json
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
 from danube_raft.text_encoding import decode_text
@@ -78,9 +79,14 @@ def is_json(raw: bytes) -> bool:
     return True
 
 
+@cache
+def _create_encoder(sort_keys: bool, ensure_ascii: bool) -> json.JSONEncoder:
+    return json.JSONEncoder(sort_keys=sort_keys, ensure_ascii=ensure_ascii, separators=(",", ":"))
+
+
 def dump_json(value: Any, *, sort_keys: bool = False, ensure_ascii: bool = False) -> str:
     """Serialize a value as JSON without whitespace."""
-    encode = json.JSONEncoder(sort_keys=sort_keys, ensure_ascii=ensure_ascii, separators=(",", ":")).encode
+    encode = _create_encoder(sort_keys, ensure_ascii).encode
 
     def dump(value: Any) -> str:
         if isinstance(value, NumberLiteral):

@@ -69,7 +69,7 @@ def configure_stdout_encoding() -> None:
 
 def escape_controls(text: str) -> str:
     """The text with its control characters escaped, so that it stays on one line and in one column."""
-    return text.translate(_CONTROL_ESCAPES)
+    return text if text.isprintable() else text.translate(_CONTROL_ESCAPES)
 
 
 def format_key(key: str | bytes) -> str:
@@ -122,6 +122,13 @@ def format_duration(ms: float) -> str:
 def print_line(text: str) -> None:
     """Print a line and flush it: a reader at the other end of a pipe may be waiting for it."""
     sys.stdout.write(text + "\n")
+    sys.stdout.flush()
+
+
+def print_lines(lines: Iterable[str]) -> None:
+    """Print lines, and flush them after the last one."""
+    for text in lines:
+        sys.stdout.write(text + "\n")
     sys.stdout.flush()
 
 
@@ -182,8 +189,7 @@ def show(
     if output_format is Format.JSON:
         show_json(value)
     else:
-        for text in format_table(header, rows) if output_format is Format.TABLE else lines:
-            print_line(text)
+        print_lines(format_table(header, rows) if output_format is Format.TABLE else lines)
 
 
 def show_result(output_format: Format, fields: dict[str, Any], simple_text: str) -> None:
@@ -290,9 +296,11 @@ def show_records(records: Iterable[Record], output_format: Format) -> None:
             (format_key(record.key), format_value(record.raw), record.version, record.mod_revision, record.lease or "")
             for record in records
         ]
-        for text in format_table(("KEY", "VALUE", "VERSION", "REVISION", "LEASE"), rows):
-            print_line(text)
+        print_lines(format_table(("KEY", "VALUE", "VERSION", "REVISION", "LEASE"), rows))
     else:
-        for record in records:
-            key = format_key(record.key)
-            print_line(key if record.raw is None else f"{key}\t{format_value(record.raw)}")
+        print_lines(map(_format_record, records))
+
+
+def _format_record(record: Record) -> str:
+    key = format_key(record.key)
+    return key if record.raw is None else f"{key}\t{format_value(record.raw)}"

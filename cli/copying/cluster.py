@@ -35,6 +35,8 @@ from .undo import HistoryLimits
 from .write_limits import read_request_limit
 
 KEYS_PER_PAGE = 2_000
+MAX_LISTED_KEYS_PER_WANTED_KEY = 2
+"""Up to this ratio, keys are read by listing their common prefix, because that costs far less per key than a get."""
 CONFLICT_REASON = "another client has written the key in the meantime"
 _PER_KEY_ERRORS = (InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge)
 """A restore continues after these errors, because other keys can still be written."""
@@ -100,26 +102,32 @@ class RestoreScope:
 
     def current_versions(self) -> Iterator[KeyVersion]:
         """Yield the current keys."""
-        for page in [self._read_exact_key(None)] if self.exact else self._read_pages():
+        for page in [self._read_exact_key(None)] if self.exact else self._read_pages(self.prefix):
             yield from self._classify(page)
 
     def current_versions_of(self, keys: Collection[bytes]) -> Iterator[KeyVersion]:
         """Yield the current version of each of these keys that exists, in the given order."""
-        # A first import finds no key, and one count shows that.
-        prefix = commonprefix(list(keys)) or b""  # noqa: RUF071 -- keys are no paths
+        prefix = to_key(commonprefix(list(keys)) or b"")  # noqa: RUF071 -- keys are no paths
         with suppress(PermissionDenied):
-            if not self.store.count(to_key(prefix), consistency="linearizable"):
-                return iter(())
+            if self.store.count(prefix, consistency="linearizable") <= MAX_LISTED_KEYS_PER_WANTED_KEY * len(keys):
+                return self._classify(self._select_from_list(prefix, keys))
         return self._classify(list(filter(None, self.store.get_many(map(to_key, keys), consistency="linearizable"))))
+
+    def _select_from_list(self, prefix: AnyKey, keys: Collection[bytes]) -> list[Record]:
+        record_by_key: dict[bytes, Record | None] = dict.fromkeys(keys)
+        for record in chain.from_iterable(self._read_pages(prefix)):
+            if (key := key_bytes(record.key)) in record_by_key:
+                record_by_key[key] = record
+        return list(filter(None, record_by_key.values()))
 
     def _read_exact_key(self, revision: int | None) -> list[Record]:
         record = self.store.get(self.prefix, revision=revision, consistency="linearizable")
         return [] if record is None else [record]
 
-    def _read_pages(self) -> Iterator[list[Record]]:
+    def _read_pages(self, prefix: AnyKey) -> Iterator[list[Record]]:
         """The pages are not pinned to one revision, because a busy cluster would compact it during a long listing."""
-        start: AnyKey = self.prefix
-        end = prefix_end(self.prefix)
+        start = prefix
+        end = prefix_end(prefix)
         while records := self.store.range(start, end, limit=KEYS_PER_PAGE, consistency="linearizable"):
             yield records
             start = next_key(records[-1].key)

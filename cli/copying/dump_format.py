@@ -20,6 +20,8 @@ one. Without that field, the marks in the file decide. A file with leases also h
 from __future__ import annotations
 
 import base64
+import binascii
+import json
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -31,7 +33,6 @@ from danube_raft.wire.byte_key import has_prefix, key_bytes, to_key
 from danube_raft.wire.limits import MAX_INTEGER
 
 from ..json_text import parse_input_json
-from ..output import compact_json
 from .key_kinds import counter_mark_key, may_be_counter, user_record_key
 from .plan import KeyVersion
 from .write_limits import rejection_reason
@@ -111,25 +112,28 @@ def format_dump(keys: Iterable[ExportedKey], cluster_id: int) -> Iterator[str]:
     header = '{"kvs":['
     trailer = ""
     for record, ttl_ms, is_counter, has_own_ttl in keys:
-        fields: dict[str, str | int] = {
-            "key": base64.b64encode(key_bytes(record.key)).decode(),
-            "create_revision": record.create_revision,
-            "mod_revision": record.mod_revision,
-            "version": record.version,
-            "value": base64.b64encode(record.raw or b"").decode(),
-        }
+        # Numbers and base64 need no escapes, and a JSON encoder would take most of an export's time.
+        fields = (
+            f'"key":"{_encode_base64(key_bytes(record.key))}","create_revision":{record.create_revision},'
+            f'"mod_revision":{record.mod_revision},"version":{record.version},'
+            f'"value":"{_encode_base64(record.raw or b"")}"'
+        )
         if record.lease:
-            fields["lease"] = record.lease
+            fields += f',"lease":{record.lease}'
             trailer = f',"cluster_id":{cluster_id}'
         if ttl_ms is not None:
-            fields["ttl_ms"] = ttl_ms
+            fields += f',"ttl_ms":{ttl_ms}'
         if has_own_ttl:
-            fields["own_ttl"] = True
+            fields += ',"own_ttl":true'
         if is_counter is not None:
-            fields["counter"] = is_counter
-        yield ("," if key_count else header) + compact_json(fields)
+            fields += f',"counter":{json.dumps(is_counter)}'
+        yield f"{',' if key_count else header}{{{fields}}}"
         key_count += 1
     yield f'{"" if key_count else header}],"count":{key_count}{trailer}}}'
+
+
+def _encode_base64(data: bytes) -> str:
+    return binascii.b2a_base64(data, newline=False).decode()
 
 
 def parse_dump(data: bytes, file: str, empty_values: bool) -> Dump:

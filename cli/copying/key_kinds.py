@@ -100,10 +100,11 @@ def reveals_counter(key: str | bytes, error: DanubeRaftError) -> bool:
 
 def user_record_key(key: str | bytes, value: bytes) -> str | None:
     """If the key has the form of a user's copy, return the key of the record that it must equal to be one."""
-    from danube_raft.kv.users import User
-
     if not isinstance(key, str) or not key.startswith(LEGACY_USERS_PREFIX):
         return None
+
+    from danube_raft.kv.users import User
+
     try:
         User.from_json(value)
     except (KeyError, TypeError, ValueError, RecursionError):

@@ -80,11 +80,11 @@ def key_size(key: str | bytes) -> int:
 
 def has_prefix(key: str | bytes, prefixes: str | bytes | tuple[str | bytes, ...]) -> bool:
     """Whether the key begins with a prefix, or with one of several."""
-    if isinstance(prefixes, tuple):
-        return any(has_prefix(key, prefix) for prefix in prefixes)
-    if isinstance(key, str) and isinstance(prefixes, str):
-        return key.startswith(prefixes)
-    return key_bytes(key).startswith(key_bytes(prefixes))
+    try:
+        return key.startswith(prefixes)  # type: ignore[arg-type]  # text and bytes may be mixed
+    except TypeError:
+        candidates = prefixes if isinstance(prefixes, tuple) else (prefixes,)
+        return key_bytes(key).startswith(tuple(map(key_bytes, candidates)))
 
 
 def next_key(key: AnyKey) -> AnyKey:
