@@ -184,7 +184,7 @@ def _build_kv_server(
     runs_in_own_process: bool,
 ) -> KvServer:
     from danube_raft.node.kv_server.background.job_worker import ThreadWorker  # noqa: PLC0415
-    from danube_raft.node.kv_server.background.jobs import Job  # noqa: PLC0415
+    from danube_raft.node.kv_server.background.jobs import MIN_PAUSE_MS, Job  # noqa: PLC0415
     from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles  # noqa: PLC0415
     from danube_raft.node.kv_server.handler import KvServer  # noqa: PLC0415
     from danube_raft.node.system.host import THIS_HOST  # noqa: PLC0415
@@ -194,7 +194,8 @@ def _build_kv_server(
 
     snapshot_dir = SnapshotDir(locate_store(boot.config.data_dir) / SNAPSHOTS_DIR, boot.identity.cluster_id)
     snapshot_files = SnapshotFiles(snapshot_dir, counters, report_progress, on_state_loaded, boot.read_only)
-    create_job = partial(Job, start_worker=ThreadWorker)
+    # In an application's process, a job without pauses would keep the GIL from the other threads.
+    create_job = partial(Job, start_worker=ThreadWorker, min_pause_ms=0 if runs_in_own_process else MIN_PAUSE_MS)
     auth_marker = AuthMarker(locate_store(boot.config.data_dir))
     host = THIS_HOST
     if runs_in_own_process:

@@ -17,7 +17,7 @@ import io
 import logging
 import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from time import monotonic
@@ -111,10 +111,7 @@ class SnapshotCalls:
         self._call_count += 1
         try:
             async with self._wait_for_export(client):
-                snapshot = await _await_snapshot(client, index)
-                file = await _locate_file(client, snapshot)
-                send = _send_from_thread if snapshot.size_bytes <= MAX_THREAD_EXPORT_BYTES else _send_from_child
-                return messages.SnapshotResponse(blob=await send(file, call))
+                return messages.SnapshotResponse(blob=await _export_and_send(client, index, call))
         finally:
             self._call_count -= 1
 
@@ -189,13 +186,26 @@ async def _request_snapshot(client: Client, index: int) -> SnapshotTakeResult:
     return SnapshotTakeOp.read_result(reply[REPLY_RESULT:])
 
 
-async def _await_snapshot(client: Client, index: int) -> SnapshotRow:
-    """Wait for a snapshot that includes the entry `index`."""
-    _, row = await _request_snapshot(client, index)
-    if row is not None:
-        return as_named_tuple(SnapshotRow, row)
+async def _export_and_send(client: Client, index: int, call: Rpc) -> bytes:
+    """Send a database that includes the entry `index`, and return its SHA-256."""
+    status = await _read_status(client)
+    async with AsyncExitStack() as cleanup:
+        exporter = None
+        if status.get("state_bytes", 0) > MAX_THREAD_EXPORT_BYTES:
+            # Python starts while the node takes the snapshot.
+            exporter = await cleanup.enter_async_context(_run_exporter())
 
-    state_bytes = (await _read_status(client)).get("state_memory_bytes", 0)
+        snapshot = await _await_snapshot(client, index, status.get("state_memory_bytes", 0))
+        file = await _locate_file(client, snapshot)
+        if snapshot.size_bytes <= MAX_THREAD_EXPORT_BYTES:
+            return await _send_from_thread(file, call)
+        if exporter is None:
+            exporter = await cleanup.enter_async_context(_run_exporter())
+        return await _send_from_child(exporter, file, call)
+
+
+async def _await_snapshot(client: Client, index: int, state_bytes: int) -> SnapshotRow:
+    """Wait for a snapshot that includes the entry `index`."""
     # The snapshot may have to wait for one that is already being taken.
     timeout_s = 2 * client.link.config.snapshot_timeout_ms(state_bytes) / 1_000
 
@@ -234,19 +244,28 @@ async def _send_from_thread(file: Path, call: Rpc) -> bytes:
     return await _relay_to_client(reader, call)
 
 
-async def _send_from_child(file: Path, call: Rpc) -> bytes:
-    """Convert the file in a child process, send the database, and return its SHA-256."""
-    command = child_command("danube_raft.etcd.api.snapshot_export", str(file), str(os.getpid()))
+@asynccontextmanager
+async def _run_exporter() -> AsyncIterator[asyncio.subprocess.Process]:
+    command = child_command("danube_raft.etcd.api.snapshot_export", str(os.getpid()))
     pipe = asyncio.subprocess.PIPE
     exporter = await asyncio.create_subprocess_exec(
-        *command,
-        env=child_environment(),
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=pipe,
-        stderr=pipe,
-        limit=MAX_BATCH_BYTES,
+        *command, env=child_environment(), stdin=pipe, stdout=pipe, stderr=pipe, limit=MAX_BATCH_BYTES
     )
+    try:
+        yield exporter
+    finally:
+        with suppress(ProcessLookupError):
+            exporter.kill()
+        # Waiting needs both pipes drained.
+        await exporter.communicate()
+
+
+async def _send_from_child(exporter: asyncio.subprocess.Process, file: Path, call: Rpc) -> bytes:
+    """Have the child convert the file, send the database, and return its SHA-256."""
+    assert exporter.stdin is not None
     assert exporter.stdout is not None
+    exporter.stdin.write(os.fsencode(file))
+    exporter.stdin.close()
 
     try:
         return await _relay_to_client(exporter.stdout, call)
@@ -254,11 +273,6 @@ async def _send_from_child(file: Path, call: Rpc) -> bytes:
         _, stderr = await exporter.communicate()
         reason = stderr.decode(errors="replace").strip() or f"exit code {exporter.returncode}"
         raise _report_failed_export(file, reason) from None
-    finally:
-        with suppress(ProcessLookupError):
-            exporter.kill()
-        # Waiting needs both pipes drained.
-        await exporter.communicate()
 
 
 def _report_failed_export(file: Path, reason: str) -> EtcdError:

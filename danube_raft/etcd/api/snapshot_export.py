@@ -1,4 +1,6 @@
-"""The child process that exports a snapshot in etcd's format. Its arguments are the file and the parent's PID.
+"""The child process that exports a snapshot in etcd's format. Its argument is the parent's PID.
+
+It reads the name of the file from stdin, so that it can start while the node is still writing that file.
 
 It writes the size of the database (8 bytes, big-endian), the database and its SHA-256 to stdout. It creates no files,
 so it can be killed without cleanup. On failure it writes the reason to stderr.
@@ -40,11 +42,11 @@ def export(path: Path, output: IO[bytes]) -> None:
 
 
 if __name__ == "__main__":
-    prepare_child("etcd-snapshot", int(sys.argv[2]), is_expendable=True)
+    prepare_child("etcd-snapshot", int(sys.argv[1]), is_expendable=True)
     with suppress(OSError):
         fcntl.fcntl(sys.stdout, fcntl.F_SETPIPE_SZ, OUTPUT_BUFFER_BYTES)
     try:
         with os.fdopen(sys.stdout.fileno(), "wb", OUTPUT_BUFFER_BYTES, closefd=False) as stdout:
-            export(Path(sys.argv[1]), stdout)
+            export(Path(os.fsdecode(sys.stdin.buffer.read())), stdout)
     except DanubeRaftError as error:
         sys.exit(error.message)

@@ -163,6 +163,20 @@ def test_job_takes_a_bounded_share_of_a_saturated_loop(tmp_path, iteration_ms, m
     assert min_share <= 2 * job.step_count / (node.now - started_at) <= 0.51
 
 
+def test_job_pauses_only_for_other_work_or_its_worker(tmp_path):
+    node = SteppedKv(tmp_path, snapshot_max_ms=600_000)
+    job, jobs = start_timed_job(node, 4), node.kv.jobs
+    job.min_pause_ms = 0
+    job.worker.poll = lambda: None
+    pauses_ms = []
+    for request_count in (0, 0, 1, 0, 0, 0):
+        node.kv.replica.requests += request_count
+        node.now = max(node.now, jobs._next_slice_at)
+        jobs.tick(node.now)
+        pauses_ms.append(max(0, jobs._next_slice_at - node.now))
+    assert pauses_ms[1:] == [0, 2, 0, 0, 1]
+
+
 def test_one_job_runs_at_a_time(tmp_path):
     node = SteppedKv(tmp_path, snapshot_max_ms=600_000)
     first, second = start_timed_job(node, 20), start_timed_job(node, 20)

@@ -7,7 +7,7 @@
   worker is stuck after an abort, holds up no other job.
 - A slice lasts half as long as the time since the previous slice, and at least one step. While the node has other work,
   a pause of the same length follows. A job therefore takes at most half of a busy event loop, and still gets a third of
-  a saturated one if its iterations take less than twice `MAX_SLICE_MS`.
+  a saturated one if its iterations take less than twice `MAX_SLICE_MS`. An idle node only polls between slices.
 - A job is aborted `snapshot_max_ms` after it was created. That releases its frozen state at once, even on a hung disk.
 """
 
@@ -55,6 +55,7 @@ class Job:
         min_pause_ms: int = MIN_PAUSE_MS,
     ) -> None:
         self.min_pause_ms = min_pause_ms
+        """The pause between slices on an idle node. Virtual time needs one, because no time passes in a slice."""
         self.worker = start_worker(steps)
         self.abort_reason: JobFailure | None = None
         self._state = None if machine is None else FrozenState(machine, slice_items)
@@ -181,7 +182,7 @@ class JobService(Service):
     def _run_slice(self, job: Job, now: int) -> None:
         started_ns = self._stopwatch()
         end_ns = started_ns + min((started_ns - self._slice_ended_ns) // 2, MAX_SLICE_MS * _NS_PER_MS)
-        while job.step():
+        while has_stepped := job.step():
             self._last_step_at = now
             if self._stopwatch() >= end_ns:
                 break
@@ -189,10 +190,13 @@ class JobService(Service):
         slice_ms = (self._slice_ended_ns - started_ns) / _NS_PER_MS
 
         activity = self._replica.requests + self._replica.applied_bytes
-        load_pause_ms = slice_ms if activity != self._activity_at_last_slice else 0
-        worker_pause_ms = min((now - self._last_step_at) // 8, MAX_WORKER_POLL_INTERVAL_MS)
+        pause_ms: float = job.min_pause_ms
+        if activity != self._activity_at_last_slice:
+            pause_ms = max(pause_ms, MIN_PAUSE_MS, slice_ms)
+        if not has_stepped:
+            pause_ms = max(pause_ms, MIN_PAUSE_MS, min((now - self._last_step_at) // 8, MAX_WORKER_POLL_INTERVAL_MS))
         self._activity_at_last_slice = activity
-        self._next_slice_at = now + round(slice_ms + max(job.min_pause_ms, load_pause_ms, worker_pause_ms))
+        self._next_slice_at = now + round(slice_ms + pause_ms) if pause_ms else now
         self._finish_if_ended(job, now)
 
     def _finish_if_ended(self, job: Job, now: int) -> None:
