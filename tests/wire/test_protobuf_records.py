@@ -6,7 +6,7 @@ import pytest
 
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.records import fill_key_value
-from danube_raft.etcd.api.watches.encoding import encode_events
+from danube_raft.etcd.api.watches.encoding import encode_events, encode_watch_id
 from danube_raft.wire import protobuf_records
 from danube_raft.wire.byte_key import ByteKey, key_bytes
 from danube_raft.wire.client import DELETE_EVENT, PUT_EVENT
@@ -66,6 +66,11 @@ def test_watch_events_equal_the_message_of_the_library(seed):
             fill_key_value(event.prev_kv, previous_record)
 
     assert encode_events(events, oldest_revision) == expected.SerializeToString()
+
+
+@pytest.mark.parametrize("watch_id", [0, 1, -1, -(1 << 63), *EDGES[:-1]])
+def test_watch_id_equals_the_message_of_the_library(watch_id):
+    assert encode_watch_id(watch_id) == messages.WatchResponse(watch_id=watch_id).SerializeToString()
 
 
 def test_no_records_give_no_chunk():

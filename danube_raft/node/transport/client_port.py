@@ -348,17 +348,21 @@ class InternalPort(_RequestRouter):
             return ()
 
     def send(self, messages: list[tuple[Envelope, bytes] | OpenPort]) -> list[ClientDisconnected | ClientQueueFull]:
-        """Merge adjacent replies for the hosts and users of one connection. Its process reads no envelope."""
-        merged = messages[:1]
-        for message in messages[1:]:
-            last = merged[-1]
-            if not isinstance(message, OpenPort) and not isinstance(last, OpenPort):
-                last_envelope, last_body = last
-                envelope, body = message
-                if last_envelope[0] == envelope[0] and len(last_body) + len(body) <= MAX_MERGED_REPLY_BYTES:
-                    merged[-1] = last_envelope, last_body + body
+        """Merge adjacent replies for the hosts and users of one connection. Its process needs no envelope."""
+        merged: list[tuple[Envelope, bytes] | OpenPort] = []
+        for message in messages:
+            if isinstance(message, OpenPort):
+                merged.append(message)
+                continue
+
+            envelope, body = message
+            connection = envelope[:1]
+            if merged and not isinstance(last := merged[-1], OpenPort):
+                last_connection, last_body = last
+                if last_connection == connection and len(last_body) + len(body) <= MAX_MERGED_REPLY_BYTES:
+                    merged[-1] = connection, last_body + body
                     continue
-            merged.append(message)
+            merged.append((connection, body))
         return super().send(merged)
 
     def _restore_internal_socket(self) -> None:

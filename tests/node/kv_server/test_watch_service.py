@@ -3,6 +3,7 @@
 import pytest
 
 from danube_raft import errors
+from danube_raft.kv.watches import Watches
 from danube_raft.node.handler import (
     CLIENTS,
     CONSENSUS,
@@ -13,8 +14,8 @@ from danube_raft.node.handler import (
     pack_caller,
 )
 from danube_raft.node.kv_server.data.watches import OVERFLOW_ERROR_RETRY_MS
-from danube_raft.wire.client import pack_request
-from tests.support.stepped.stepped_kv import ENVELOPE, FOLLOWER, SteppedKv
+from danube_raft.wire.client import FRAME_EVENTS, FRAME_PROGRESS, pack_request
+from tests.support.stepped.stepped_kv import ENVELOPE, FOLLOWER, SteppedKv, put
 
 
 @pytest.fixture
@@ -39,6 +40,18 @@ def test_slow_connection_gets_one_overloaded_error(node):
     node.kv.receive(CLIENTS, ClientQueueFull(ENVELOPE[0]), node.now)
     node.advance(10 * OVERFLOW_ERROR_RETRY_MS)
     assert [status for status, *_ in node.replies(5)] == [0, errors.Overloaded.code]
+
+
+def test_watch_at_the_current_revision_starts_without_a_round_of_delivery(tmp_path, monkeypatch):
+    node = SteppedKv(tmp_path)
+    node.serve()
+    node.send_and_run("watch", 1, "/first")
+    with monkeypatch.context() as patch:
+        patch.setattr(Watches, "collect", lambda *_: pytest.fail("no watch has events"))
+        node.send_and_run("watch", 2, "/second")
+
+    node.commit(put(1, "/second"))
+    assert [kind for _, _, kind, *_ in node.replies(2)] == [FRAME_PROGRESS, FRAME_EVENTS]
 
 
 def test_pending_reads_of_one_client_are_bounded_in_bytes(tmp_path):

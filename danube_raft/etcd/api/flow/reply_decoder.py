@@ -20,7 +20,7 @@ from typing import Final
 import msgpack
 
 from danube_raft.wire import codec
-from danube_raft.wire.client import REPLY_REQUEST_ID, REPLY_STATUS, WireReply
+from danube_raft.wire.client import FRAME_EVENTS, REPLY_REQUEST_ID, REPLY_RESULT, REPLY_STATUS, WireReply
 
 MAX_IMMEDIATE_REPLY_BYTES: Final = 2 << 10
 """A smaller reply costs about as much as receiving its request, which `grpc/port.py` rations by connection."""
@@ -38,6 +38,10 @@ def read_request_id(reply: memoryview) -> int:
     """The request ID of an encoded reply."""
     id_end = _REPLY_HEADER_BYTES + _UINT_SIZE_BY_FIRST_BYTE[reply[_REPLY_HEADER_BYTES]]
     return int(codec.unpack(reply[_REPLY_HEADER_BYTES:id_end]))
+
+
+def _has_events(watch_reply: WireReply) -> bool:
+    return watch_reply[REPLY_RESULT : REPLY_RESULT + 1] == (FRAME_EVENTS,)
 
 
 class ReplyDecoder:
@@ -62,7 +66,7 @@ class ReplyDecoder:
             except msgpack.ExtraData:
                 pass
             else:
-                if reply[REPLY_REQUEST_ID] not in self._watch_ids:
+                if reply[REPLY_REQUEST_ID] not in self._watch_ids or not _has_events(reply):
                     return (reply,)
         return self._decode_each(body)
 

@@ -19,7 +19,13 @@ from danube_raft.etcd.api import messages
 from danube_raft.etcd.files.protobuf import decode_varint
 from danube_raft.kv.events import event_bytes, event_revision
 from danube_raft.wire.client import DELETE_EVENT
-from danube_raft.wire.protobuf_records import LENGTH_HEADS, WIRE_TYPE_VARINT, encode_record, encode_tombstone
+from danube_raft.wire.protobuf_records import (
+    LENGTH_HEADS,
+    WIRE_TYPE_VARINT,
+    encode_record,
+    encode_tombstone,
+    encode_varint,
+)
 from danube_raft.wire.records import EVENT_PREVIOUS, EVENT_RECORD, KEY, MOD_REVISION, WireEvent
 
 T = TypeVar("T")
@@ -28,6 +34,7 @@ ENVELOPE_OVERHEAD_BYTES: Final = 64
 """Upper bound of the bytes beside the events, in a frame of the node and in a response."""
 CREATED_RESPONSE: Final = messages.WatchResponse(created=True).SerializeToString()
 _ENCODED_FRAGMENT_FLAG: Final = messages.WatchResponse(fragment=True).SerializeToString()
+_WATCH_ID_TAG: Final = bytes((2 << 3 | WIRE_TYPE_VARINT,))
 # The fields `events` of WatchResponse, and `type`, `kv` and `prev_kv` of Event. A put omits its type, which is 0.
 _EVENT_HEADS: Final = LENGTH_HEADS[11]
 _DELETE_TYPE: Final = bytes((1 << 3 | WIRE_TYPE_VARINT, DELETE_EVENT))
@@ -67,8 +74,8 @@ def encode_header(cluster_id: int, member_id: int, term: int, revision: int) -> 
 
 
 def encode_watch_id(watch_id: int) -> bytes:
-    """The watch ID of a response."""
-    return bytes(messages.WatchResponse(watch_id=watch_id).SerializeToString())
+    """The watch ID of a response. A negative number is encoded as its two's complement."""
+    return _WATCH_ID_TAG + encode_varint(watch_id % (1 << 64)) if watch_id else b""
 
 
 @_cache_last_result

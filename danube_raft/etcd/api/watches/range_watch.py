@@ -190,7 +190,9 @@ class RangeWatch:
     def send_start(self) -> None:
         """See Startable."""
         client = self._stream.client
-        operation = self._operation._replace(from_revision=self._next_revision or None)
+        operation = self._operation
+        if self._next_revision:
+            operation = operation._replace(from_revision=self._next_revision)
         self._pending_window_update_bytes = 0
         self._store_revision_at_open = 0
         self.user = client.user_for_watch(is_resumed=self.was_create_response_sent)
@@ -257,11 +259,12 @@ class RangeWatch:
             return
 
         first_frame = buffered_frames[0]
-        reason = TOO_MANY_REQUESTS if _is_lack_of_memory(first_frame) else self._cancel_reason(first_frame)
-        if reason:
-            self._stream.remove(self)
-            self._stream.send(**rejection_fields(reason))
-            return
+        if first_frame[REPLY_STATUS]:
+            reason = TOO_MANY_REQUESTS if _is_lack_of_memory(first_frame) else self._cancel_reason(first_frame)
+            if reason:
+                self._stream.remove(self)
+                self._stream.send(**rejection_fields(reason))
+                return
 
         self._stream.write(first_frame[REPLY_REVISION], self.encoded_id, encoding.CREATED_RESPONSE)
         for reply in buffered_frames:
@@ -287,17 +290,18 @@ class RangeWatch:
             return
 
         is_first_frame = not self._frames_awaiting_create_response
-        if is_first_frame and reply[REPLY_STATUS] in ACCESS_DENIED_CODES and not self._has_passed_read_barrier:
-            self._restart_after_read_barrier()
-        elif is_first_frame and _is_lack_of_memory(reply) and not self._may_be_resumed:
-            self._stream.start_limiter.shares.record_rejection(self._stream.share_holder)
-            self._frames_awaiting_create_response.append(reply)
-            self._stream.send_queued_responses()
-        elif is_first_frame and reply[REPLY_STATUS] not in (0, Compacted.code) and not self._cancel_reason(reply):
-            self._restart_later()
-        else:
-            self._frames_awaiting_create_response.append(reply)
-            self._stream.send_queued_responses()
+        if is_first_frame and reply[REPLY_STATUS]:
+            if reply[REPLY_STATUS] in ACCESS_DENIED_CODES and not self._has_passed_read_barrier:
+                self._restart_after_read_barrier()
+                return
+            if _is_lack_of_memory(reply) and not self._may_be_resumed:
+                self._stream.start_limiter.shares.record_rejection(self._stream.share_holder)
+            elif reply[REPLY_STATUS] != Compacted.code and not self._cancel_reason(reply):
+                self._restart_later()
+                return
+
+        self._frames_awaiting_create_response.append(reply)
+        self._stream.send_queued_responses()
 
     def _needs_new_login(self, reply: WireReply) -> bool:
         """Whether the credentials of the call were valid, and no longer are.
@@ -461,9 +465,7 @@ class RangeWatch:
             self._retry_timer = asyncio.get_running_loop().call_later(RESTART_DELAY_S, self.start)
 
     def _cancel_reason(self, reply: WireReply) -> str:
-        """The text for the client if the node rejects the watch permanently, otherwise an empty string."""
-        if not reply[REPLY_STATUS]:
-            return ""
+        """The text for the client if this error of the node is permanent, otherwise an empty string."""
         error = self._stream.client.translate_error(reply)
         if error.code in ACCESS_DENIED_CODES:
             # Clients compare this with the text of the gRPC error in Go.

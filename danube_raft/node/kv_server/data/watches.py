@@ -91,13 +91,13 @@ def _connection_id(key: WatchKey) -> bytes:
 
 def select_events(op: OpenWatchOp | WatchPollOp) -> tuple[Prefixes, EventOptions]:
     """Return the prefixes and options that select the events of a watch or poll."""
-    options = EventOptions(prev=op.prev, keys_only=op.keys_only, puts=op.puts, deletes=op.deletes, latest=op.latest)
+    flags = op.prev, op.keys_only, op.puts, op.deletes, op.latest
     if isinstance(op, WatchKeyOp):
-        return op.key, options._replace(exact=True)
+        return op.key, EventOptions(*flags, exact=True)
     if isinstance(op, WatchRangeOp):
         prefix = shared_prefix(op.start, op.end) if op.end is not None and op.start < op.end else ""
-        return prefix, options._replace(span=(op.start, op.end))
-    return op.prefixes, options
+        return prefix, EventOptions(*flags, span=(op.start, op.end))
+    return op.prefixes, EventOptions(*flags)
 
 
 @dataclass(slots=True)
@@ -474,7 +474,7 @@ class WatchService(Service):
         for keys, frame in collected_frames.frames:
             if lane.has_window:
                 sent_bytes += len(keys) * max(len(frame) // LARGE_FRAME_DIVISOR, MIN_FRAME_COST_BYTES)
-            for watch_key in map(_as_watch_key, keys):
+            for watch_key in cast("tuple[WatchKey, ...]", keys):
                 if are_all_checked or self._keep_if_permitted(watch_key):
                     self._replies.add_frame(*watch_key, revision, frame)
         for key in collected_frames.compacted:
