@@ -45,11 +45,16 @@ def _cli_command(store: str, tree: Path) -> Command:
     return [*driver, *tools, build.build_go_program("server")]
 
 
+def _rust_command(_store: str, tree: Path) -> Command:
+    return [build.build_rust_program(tree, "features")]
+
+
 GO = Interface(_go_command, uses_etcd_port=True)
 INTERFACES = {
     "go": GO,
     "asyncio": Interface(partial(_python_command, "asyncio")),
     "python": Interface(partial(_python_command, "python")),
+    "rust": Interface(_rust_command),
     "req": Interface(partial(_python_command, "req")),
     # Concurrent commands would only measure the start of their processes again.
     "cli": Interface(_cli_command, has_concurrent_clients=False),
