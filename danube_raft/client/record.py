@@ -88,8 +88,15 @@ class Record:
     def of(fields: WireRecord, codec: Codec) -> Record:
         """Build a record from its wire representation. For internal use."""
         record: Any = _UnfrozenRecord()
-        key, record.raw, record.create_revision, record.mod_revision = fields[:4]
-        record.version, record.lease, record.created_at_ms = fields[4:7]
+        (
+            key,
+            record.raw,
+            record.create_revision,
+            record.mod_revision,
+            record.version,
+            record.lease,
+            record.created_at_ms,
+        ) = fields[:7]
         # An unpacked key sorts by its bytes among string keys.
         record.key = key if type(key) is str else key_from_msgpack_value(key)
         record.codec = codec
@@ -133,11 +140,18 @@ class Event:
     def of(fields: WireEvent, codec: Codec) -> Event:
         """Build an event from its wire representation. For internal use."""
         kind, record, previous = fields[:3]
-        return Event(
-            PUT if kind == wire.PUT_EVENT else DELETE,
-            Record.of(record, codec),
-            decode_record(previous, codec),
-        )
+        event: Any = _UnfrozenEvent()
+        event.kind = PUT if kind == wire.PUT_EVENT else DELETE
+        event.record = Record.of(record, codec)
+        event.previous = None if previous is None else Record.of(previous, codec)
+        event.__class__ = Event
+        return event  # type: ignore[no-any-return]
+
+
+class _UnfrozenEvent:
+    """An event under construction, like `_UnfrozenRecord`."""
+
+    __slots__ = Event.__slots__
 
 
 def decode_record(fields: WireRecord | None, codec: Codec) -> Record | None:

@@ -34,9 +34,18 @@ def _build_object(members: list[tuple[str, Any]]) -> dict[str, Any]:
 # These are not attributes of the codec, because records refer to it and they cannot be copied or pickled.
 _encode_json = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode
 _encode_unsorted_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False).encode
-_decode_json = json.JSONDecoder().decode
+_decode_json_prefix = json.JSONDecoder().raw_decode
 _decode_json_normalizing_numbers = json.JSONDecoder(parse_float=_parse_number).decode
 _decode_json_rejecting_duplicates = json.JSONDecoder(object_pairs_hook=_build_object).decode
+
+
+def _decode_json(data: bytes) -> Any:
+    """Like `json.loads`, whose search for surrounding whitespace takes as long as parsing a small value."""
+    text = data.strip(b" \t\n\r").decode()
+    value, end = _decode_json_prefix(text)
+    if end < len(text):
+        raise ValueError("other text follows the JSON value")
+    return value
 
 
 class Codec(Protocol):
@@ -88,7 +97,7 @@ class JsonCodec:
     def decode(self, data: bytes) -> Any:
         """Decode JSON. Raises InvalidArgument for other bytes, such as a value written with another codec."""
         try:
-            return _decode_json(data.decode())
+            return _decode_json(data)
         except (ValueError, RecursionError):
             raise InvalidArgument(f"the value {data[:40]!r} is not JSON; read it with raw=True") from None
 

@@ -3,7 +3,9 @@
 import copy
 import dataclasses
 import inspect
+import json
 import pickle
+import random
 from datetime import UTC, datetime
 from decimal import Decimal
 from uuid import uuid4
@@ -114,3 +116,18 @@ def test_key_prefix_and_counter_builders_have_name_attribute():
 def test_non_json_value_is_rejected_with_remedy(value):
     with pytest.raises(errors.InvalidArgument, match=r"Convert it first, .*codec="):
         JSON.encode(value)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_json_codec_accepts_the_same_texts_as_json_loads(seed):
+    rng = random.Random(seed)
+    pieces = ['{"a":[1,2.5]}', '" é "', "null", "7", "[", "]", ",", " ", "\t", "\r\n", "\f", "\xa0", "\ufeff", "\0"]
+    for _ in range(2_000):
+        text = "".join(rng.choices(pieces, k=rng.randrange(5)))
+        try:
+            expected = json.loads(text)
+        except ValueError:
+            with pytest.raises(errors.InvalidArgument):
+                JSON.decode(text.encode())
+        else:
+            assert JSON.decode(text.encode()) == expected

@@ -453,9 +453,10 @@ class AsyncStoreBase:
 
         async for page in self._iter_pages(request, consistency):
             records += page.items
-            memory_bytes += sum([record.memory_bytes for record in page.items])
-            if max_bytes is not None and memory_bytes > max_bytes:
-                raise memory_limit_error(prefix, max_bytes)
+            if max_bytes is not None:
+                memory_bytes += sum([record.memory_bytes for record in page.items])
+                if memory_bytes > max_bytes:
+                    raise memory_limit_error(prefix, max_bytes)
             revision = page.revision
             cluster_id = page.cluster_id
 

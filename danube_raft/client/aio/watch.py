@@ -89,16 +89,18 @@ class AsyncWatch:
 
     async def __anext__(self) -> Event:
         self._pool.check_loop()
-        async with self._lock:
-            if not self._events:
-                await self._receive_revision(None, None)
-                await self._decode_batch()
-            if self._closed:
-                raise StopAsyncIteration
-            event = self._events.popleft()
-            if not self._events and not self._raw_events:
-                self._returned_revision = event.revision
-            return event
+        if self._lock.locked() or not self._events:
+            async with self._lock:
+                if not self._events:
+                    await self._receive_revision(None, None)
+                    await self._decode_batch()
+
+        if self._closed:
+            raise StopAsyncIteration
+        event = self._events.popleft()
+        if not self._events and not self._raw_events:
+            self._returned_revision = event.revision
+        return event
 
     async def changes(self, timeout_ms: int | None = None, up_to: int | None = None) -> list[Event]:
         """Wait for the next revision with matching events, and return all of its events.

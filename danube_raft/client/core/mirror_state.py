@@ -82,6 +82,9 @@ class MirrorContents:
 
     async def replace(self, records: Sequence[Record], revision: int) -> list[Event]:
         """Replace the contents with a new listing, and return the differences as events."""
+        if not self.keys:
+            return await self.apply(records, revision)
+
         listed_keys: set[str] = set()
         changed_records: list[Record] = []
         tombstones: list[Record] = []
@@ -141,12 +144,14 @@ class MirrorContents:
                 self.is_loaded = True
                 self.revision = revision
 
-        async for key_batch in _iter_batches(added_keys):
+        # An empty index takes the sorted keys of a listing at once, which is as quick as the atomic step.
+        batch_size = ITEMS_PER_YIELD if self.keys else max(1, len(added_keys))
+        async for key_batch in _iter_batches(added_keys, batch_size):
             await self._run_locked(partial(self._add_keys, key_batch))
         await self._run_locked(commit_changes)
         if self.error is not None:
             return []
-        async for key_batch in _iter_batches(deleted_keys):
+        async for key_batch in _iter_batches(deleted_keys, ITEMS_PER_YIELD):
             await self._run_locked(partial(self._remove_keys, key_batch))
         return events
 
@@ -208,12 +213,12 @@ class MirrorContents:
         return f"the mirror of {self.prefix!r} is not open: {HOW_TO_OPEN}"
 
 
-async def _iter_batches(keys: list[str]) -> AsyncIterator[list[str]]:
+async def _iter_batches(keys: list[str], batch_size: int) -> AsyncIterator[list[str]]:
     """Yield the keys in batches, and let other tasks run between batches."""
-    for offset in range(0, len(keys), ITEMS_PER_YIELD):
+    for offset in range(0, len(keys), batch_size):
         if offset:
             await yield_control()
-        yield keys[offset : offset + ITEMS_PER_YIELD]
+        yield keys[offset : offset + batch_size]
 
 
 _LIVE_CONTENTS_REFS: set[ref[MirrorContents]] = set()
