@@ -1,0 +1,67 @@
+"""The client sends no request that a result does not need."""
+
+import pytest
+
+from danube_raft import Key, Prefix, when
+from danube_raft.client.aio import lease
+from danube_raft.client.core.call import Call
+
+KEY = Key("/a")
+
+
+@pytest.fixture
+def client(danube_node, open_store):
+    with open_store(danube_node.endpoint, timeout_ms=20_000, consistency="stale") as store:
+        store.put("/a", 1)
+        yield store
+
+
+@pytest.fixture
+def requests(client, monkeypatch):
+    """The operation and the consistency level of each later request, except those that discover members."""
+    sent = []
+    create_call = Call.__init__
+
+    def record(call, session, endpoints, op, args, now, timeout_ms, consistency=None, *others, **options):
+        if op != "members":
+            sent.append((op, consistency))
+        create_call(call, session, endpoints, op, args, now, timeout_ms, consistency, *others, **options)
+
+    monkeypatch.setattr(Call, "__init__", record)
+    return sent
+
+
+def test_transaction_without_writes_is_a_linearizable_read(client, requests):
+    outcome = client.txn(when(KEY.is_absent()).then(KEY.get()).otherwise(Prefix("/a").get()))
+
+    assert requests == [("read_txn", "linearizable")]
+    assert not outcome.held
+    assert [record.value for record in outcome[0].records] == [1]
+    assert outcome.revision == client.revision()
+
+
+@pytest.mark.parametrize(
+    "txn",
+    [
+        when().then(KEY.get(), KEY.delete()),
+        when(KEY.is_absent()).then(KEY.get()).otherwise(KEY.delete()),
+        when().then(when().then(KEY.delete())),
+    ],
+    ids=["then", "otherwise", "nested"],
+)
+def test_transaction_with_a_write_in_any_branch_is_applied(client, txn):
+    client.txn(txn)
+    assert client.get("/a") is None
+
+
+def test_bulk_transaction_without_writes_is_no_session_read(client, requests):
+    assert client.txn_many([when(KEY.exists()).then(KEY.get())]) == 1
+    assert ("txn", "session") in requests
+
+
+@pytest.mark.parametrize("open_store", ["threads"], indirect=True)
+def test_lock_that_is_held_briefly_reads_nothing(client, requests, monkeypatch):
+    monkeypatch.setattr(lease, "KEY_WATCH_DELAY_MS", 600_000)
+    with client.lock("/lock"):
+        client.put("/a", 2)
+    assert [op for op, _ in requests] == ["lease_grant", "lock", "put", "lease_revoke"]
