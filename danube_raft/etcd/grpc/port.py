@@ -58,7 +58,7 @@ GO_BANDWIDTH_PING_ACK = pack_frame(FrameType.PING, ACK, 0, bytes((2, 4, 16, 16, 
 """grpc-go sizes its windows with this ping, which has no timeout. It sends the next ping with the first response after
 the ack, so prompt acks would add a packet in each direction to every call."""
 BANDWIDTH_PING_INTERVAL_BYTES = 16 << 10
-"""That ack waits for this much output. grpc-go enlarges its windows only if 43 KiB arrive before the ack."""
+"""The least output between two such acks. grpc-go enlarges its windows only if 43 KiB arrive before an ack."""
 
 log = logging.getLogger("danube_raft.etcd")
 
@@ -99,7 +99,7 @@ class HttpConnection(asyncio.Protocol):
         self._is_flush_scheduled = False
         """Whether a flush of `_output_chunks` is scheduled for the end of this iteration."""
         self._bandwidth_ping_acks = b""
-        self._bytes_since_bandwidth_ping = 0
+        self._bytes_since_bandwidth_ack = 0
         self._received_bytes = 0
         """The input since the last check of the limits."""
         self._unconfirmed_bytes = 0
@@ -232,30 +232,34 @@ class HttpConnection(asyncio.Protocol):
         if not self._is_flush_scheduled:
             self._is_flush_scheduled = True
             self._port.flush_at_iteration_end(self)
+        size = len(data)
+        self._bytes_since_bandwidth_ack += size
+        if self._bytes_since_bandwidth_ack >= BANDWIDTH_PING_INTERVAL_BYTES and self._bandwidth_ping_acks:
+            self._release_bandwidth_acks()
         self._output_chunks.append(data)
-        self._output_bytes += len(data)
+        self._output_bytes += size
         if self._output_bytes > FLUSH_THRESHOLD_BYTES:
             self.flush()
 
     def write_later(self, data: bytes) -> None:
         """Send a ping ack with a later write, or within `MAX_FLUSH_DELAY_S` if the client waits for it."""
-        if data == GO_BANDWIDTH_PING_ACK:
-            self._bandwidth_ping_acks += data
-        else:
+        if data != GO_BANDWIDTH_PING_ACK:
             self._output_chunks.append(data)
             self._port.flush_after_delay(self)
+            return
+        self._bandwidth_ping_acks += data
+        if self._bytes_since_bandwidth_ack >= BANDWIDTH_PING_INTERVAL_BYTES:
+            self._release_bandwidth_acks()
+
+    def _release_bandwidth_acks(self) -> None:
+        self._output_chunks.append(self._bandwidth_ping_acks)
+        self._bandwidth_ping_acks = b""
+        self._bytes_since_bandwidth_ack = 0
 
     def flush(self) -> None:
         """Hand the buffered output to the transport."""
         self._unconfirmed_bytes += self._output_bytes
         output = self._output_chunks
-        if self._bandwidth_ping_acks:
-            self._bytes_since_bandwidth_ping += self._output_bytes
-            if self._bytes_since_bandwidth_ping >= BANDWIDTH_PING_INTERVAL_BYTES:
-                output.insert(0, self._bandwidth_ping_acks)
-                self._bandwidth_ping_acks = b""
-                self._bytes_since_bandwidth_ping = 0
-
         self._output_chunks = []
         self._output_bytes = 0
         self._is_flush_scheduled = False

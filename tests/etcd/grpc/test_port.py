@@ -290,10 +290,16 @@ async def test_bandwidth_ping_is_acknowledged_only_after_enough_output():
     await respond(1)
 
     (connection,) = port.connections
+    ping = pack_frame(FrameType.PING, 0, 0, port_module.GO_BANDWIDTH_PING_ACK[-8:])
     for _ in range(2):
-        connection.data_received(pack_frame(FrameType.PING, 0, 0, port_module.GO_BANDWIDTH_PING_ACK[-8:]))
+        connection.data_received(ping)
         assert await respond(port_module.BANDWIDTH_PING_INTERVAL_BYTES // 2) == [DataReceived]
         assert await respond(port_module.BANDWIDTH_PING_INTERVAL_BYTES // 2) == [PingAckReceived, DataReceived]
+
+    # During a large response, the ack keeps its position, from which the client computes its window.
+    await respond(port_module.BANDWIDTH_PING_INTERVAL_BYTES)
+    connection.data_received(ping)
+    assert await respond(1) == [PingAckReceived, DataReceived]
     writer.close()
     await port.drain(0)
     await writer.wait_closed()
@@ -321,8 +327,7 @@ async def test_limit_check_visits_only_active_connections():
     assert count_active_after_check() == 1, "only the silent connection has a running timeout"
 
     connection.data_received(pack_frame(FrameType.PING, 0, 0, port_module.GO_BANDWIDTH_PING_ACK[-8:]))
-    assert connection._bandwidth_ping_acks == port_module.GO_BANDWIDTH_PING_ACK
-    assert not port._delayed_flush_connections
+    assert (connection._output_chunks, port._delayed_flush_connections) == ([port_module.GO_BANDWIDTH_PING_ACK], set())
     assert connection in port.active_connections
     exchange.connection._remaining_rst_stream_budget -= 2 * limits.MAX_STREAM_RESETS_PER_S
     assert [count_active_after_check() for _ in range(2)] == [2, 1]
