@@ -14,7 +14,6 @@ from typer.main import get_group
 
 from .help_format import apply_help_format
 from .option_values import check_option_values
-from .plain_values import accept_plain_values
 from .suggestions import SuggestingGroup
 
 _DEFINITIONS = {
@@ -93,7 +92,6 @@ def _prepare_tree(command: Any) -> None:
 
 
 def prepare_parameters(command: Any) -> None:
-    """Set how the parameters of one command are displayed, checked and converted."""
+    """Set how the parameters of one command are displayed and checked."""
     apply_help_format(command)
     check_option_values(command)
-    accept_plain_values(command)
