@@ -7,15 +7,12 @@ negative int64 appears as its two's complement. The store keeps lease ids in the
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import lru_cache
 from typing import Any, Final
 
 from danube_raft.errors import Corrupt
+from danube_raft.wire.protobuf_records import WIRE_TYPE_BYTES, WIRE_TYPE_VARINT, encode_varint
 
-_WIRE_TYPE_VARINT: Final = 0
-WIRE_TYPE_BYTES: Final = 2
 _LOW_64_BITS: Final = 2**64 - 1
-_BYTES: Final = tuple(bytes((byte,)) for byte in range(256))
 FIELD_BYTES: Final = (0, *(1 + -(-bits // 7) for bits in range(1, 65)))
 """The size of a tag and a varint, by the varint's bit length. A field that is zero is omitted."""
 
@@ -38,7 +35,7 @@ def decode(data: bytes, *field_defaults: int | bytes | list[bytes]) -> list[Any]
                 varint, offset = _decode_long_varint(data, offset, varint)
             field_index = (tag >> 3) - 1
             field_type = type(fields[field_index])
-            expected_wire_type = _WIRE_TYPE_VARINT if field_type is int else WIRE_TYPE_BYTES
+            expected_wire_type = WIRE_TYPE_VARINT if field_type is int else WIRE_TYPE_BYTES
             if field_index < 0 or tag & 7 != expected_wire_type:
                 raise Corrupt("a protobuf field has the wrong type")
 
@@ -65,7 +62,7 @@ def iter_fields(data: bytes) -> Iterator[tuple[int, int | bytes]]:
     while offset < len(data):
         tag, offset = decode_varint(data, offset)
         varint, offset = decode_varint(data, offset)
-        if tag & 7 == _WIRE_TYPE_VARINT:
+        if tag & 7 == WIRE_TYPE_VARINT:
             yield tag >> 3, varint
         elif tag & 7 == WIRE_TYPE_BYTES and offset + varint <= len(data):
             yield tag >> 3, data[offset : offset + varint]
@@ -105,22 +102,14 @@ def encode(*fields: int | bytes | list[bytes]) -> bytes:
         if not field:
             continue
         if isinstance(field, int):
-            parts.append(encode_varint(tag | _WIRE_TYPE_VARINT, field))
+            parts.append(_encode_head(tag | WIRE_TYPE_VARINT, field))
             continue
         items = field if isinstance(field, list) else (field,)
         for item in items:
-            parts += encode_varint(tag | WIRE_TYPE_BYTES, len(item)), item
+            parts += _encode_head(tag | WIRE_TYPE_BYTES, len(item)), item
     return b"".join(parts)
 
 
-def encode_varint(tag: int, number: int) -> bytes:
+def _encode_head(tag: int, number: int) -> bytes:
     """A tag of one byte, and the varint that follows it."""
-    return _BYTES[tag] + encode_number(number)
-
-
-@lru_cache(maxsize=1_024)
-def encode_number(number: int) -> bytes:
-    """A varint without a tag. Neighboring numbers share their higher bytes, which therefore come from the cache."""
-    if number < 0x80:
-        return _BYTES[number]
-    return _BYTES[number & 0x7F | 0x80] + encode_number(number >> 7)
+    return bytes((tag,)) + encode_varint(number)

@@ -14,7 +14,6 @@ If that version is an oversized past value, reads start at the revision that rep
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from functools import lru_cache
 from itertools import chain
 from typing import Final
 
@@ -24,8 +23,9 @@ from danube_raft.etcd.files.buckets import REVISION_SEPARATOR, REVISION_STRUCT, 
 from danube_raft.kv.history import History
 from danube_raft.kv.record import Record, tombstone
 from danube_raft.wire.arguments import RESERVED_PREFIXES
-from danube_raft.wire.byte_key import AnyKey, quote_name, to_key
+from danube_raft.wire.byte_key import AnyKey, key_bytes, quote_name, to_key
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_REQUEST_BYTES
+from danube_raft.wire.protobuf_records import encode_record
 from danube_raft.wire.records import CREATED_AT_MS, KEY, MOD_REVISION, VALUE, VERSION
 
 MAX_VALUE_BYTES: Final = MAX_REQUEST_BYTES
@@ -66,38 +66,19 @@ def measure_versions(versions: Iterable[Record]) -> list[int]:
 
 
 def encode_versions(versions: Iterable[Record]) -> Iterator[tuple[bytes, bytes]]:
-    """The items of the bucket, for versions in revision order.
-
-    The value of a put equals `protobuf.encode` of its fields, of which the first four are never zero or empty.
-    """
+    """The items of the bucket, for versions in revision order."""
     last_revision = 0
     sub_revision = 0
-    revision_varint = b""
-    for key, value, create_revision, revision, version, lease, _ in versions:
-        sub_revision += 1
-        if revision != last_revision:
-            last_revision = revision
-            sub_revision = 0
-            revision_varint = protobuf.encode_number(revision)
+    for version in versions:
+        revision = version[MOD_REVISION]
+        sub_revision = sub_revision + 1 if revision == last_revision else 0
+        last_revision = revision
 
         revision_key = REVISION_STRUCT.pack(revision, REVISION_SEPARATOR, sub_revision)
-        key_data = key.encode() if isinstance(key, str) else key
-        if value is None:
-            yield revision_key + TOMBSTONE_SUFFIX, protobuf.encode(key_data)
-            continue
-
-        before_key, before_value, after_value = _encode_common_fields(len(key_data), version, len(value), lease)
-        create_varint = revision_varint if create_revision == revision else protobuf.encode_number(create_revision)
-        parts = before_key, key_data, b"\x10", create_varint, b"\x18", revision_varint, before_value, value, after_value
-        yield revision_key, b"".join(parts)
-
-
-@lru_cache(maxsize=1_024)
-def _encode_common_fields(key_length: int, version: int, value_length: int, lease: int) -> tuple[bytes, bytes, bytes]:
-    """The bytes of a KeyValue before its key, between its revisions and its value, and after its value."""
-    value_header = protobuf.encode_varint(0x2A, value_length) if value_length else b""
-    lease_field = protobuf.encode_varint(0x30, lease) if lease else b""
-    return protobuf.encode_varint(0x0A, key_length), protobuf.encode_varint(0x20, version) + value_header, lease_field
+        if version[VALUE] is None:
+            yield revision_key + TOMBSTONE_SUFFIX, protobuf.encode(key_bytes(version[KEY]))
+        else:
+            yield revision_key, encode_record(version)
 
 
 def encode_newest_revision(newest_revision: int, last_version_revision: int) -> list[tuple[bytes, bytes]]:
