@@ -214,15 +214,14 @@ class WatchProtocol:
         self._next_progress_at = now + PROGRESS_INTERVAL_MS + self.slack_ms
         self._last_progress_at = now
         self._keep_alive_at = now + KEEP_ALIVE_INTERVAL_MS
-        # There may be no events. The reply to the progress request then shows that the node is alive.
+        # Even if there are no events, the node opens the stream with a progress mark.
         self._reply_deadline = now + PROGRESS_TIMEOUT_MS
 
         # Unread revisions keep their credit, or each subscription would let the queue grow.
         self._returned_bytes = self._consumed_bytes
         credit_bytes = max(0, self._options.credit_bytes - (self.received_bytes - self._returned_bytes))
         options = self._options._replace(credit_bytes=credit_bytes)
-        subscription = self._pack(options.to_operation(self.next_revision), self.watch_id)
-        return subscription + self._build_progress_request()
+        return self._pack(options.to_operation(self.next_revision), self.watch_id)
 
     def due_requests(self, now: float, is_node_current: Callable[[float], bool] = lambda _: False) -> bytes | None:
         """The requests that are due now: credit and keep-alive. None: there are none."""

@@ -207,7 +207,7 @@ def test_unanswered_subscription_times_out():
 
 def test_rejected_progress_request_resubscribes_watch():
     driver = WatchDriver()
-    request = driver.requests[-1]
+    request = driver.record_requests(driver.protocol.due_requests(PROGRESS_INTERVAL_MS))[-1]
     assert request[wire.OP] == "watch_progress"
     driver.frame("no such watch", None, status=errors.InvalidArgument.code, request_id=request[wire.REQUEST_ID])
     assert not driver.protocol.connected
