@@ -23,7 +23,7 @@ class MemberNode(FakeNode):
     def _members(self):
         return ([{"client_addr": self.address or self.endpoint}],)
 
-    def _status(self):
+    def _status(self, _brief):
         return ({"pids": self.pids},)
 
 
