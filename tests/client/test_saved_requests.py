@@ -2,7 +2,7 @@
 
 import pytest
 
-from danube_raft import Key, Prefix, when
+from danube_raft import Key, when
 from danube_raft.client.aio import lease
 from danube_raft.client.core.call import Call
 
@@ -31,32 +31,9 @@ def requests(client, monkeypatch):
     return sent
 
 
-def test_transaction_without_writes_is_a_linearizable_read(client, requests):
-    outcome = client.txn(when(KEY.is_absent()).then(KEY.get()).otherwise(Prefix("/a").get()))
-
-    assert requests == [("read_txn", "linearizable")]
-    assert not outcome.held
-    assert [record.value for record in outcome[0].records] == [1]
-    assert outcome.revision == client.revision()
-
-
-@pytest.mark.parametrize(
-    "txn",
-    [
-        when().then(KEY.get(), KEY.delete()),
-        when(KEY.is_absent()).then(KEY.get()).otherwise(KEY.delete()),
-        when().then(when().then(KEY.delete())),
-    ],
-    ids=["then", "otherwise", "nested"],
-)
-def test_transaction_with_a_write_in_any_branch_is_applied(client, txn):
-    client.txn(txn)
-    assert client.get("/a") is None
-
-
-def test_bulk_transaction_without_writes_is_no_session_read(client, requests):
-    assert client.txn_many([when(KEY.exists()).then(KEY.get())]) == 1
-    assert ("txn", "session") in requests
+def test_transaction_without_writes_keeps_its_place_among_the_writes(client, requests):
+    assert client.txn(when(KEY.exists()).then(KEY.get())).held
+    assert [op for op, _ in requests] == ["txn"]
 
 
 @pytest.mark.parametrize("open_store", ["threads"], indirect=True)

@@ -320,22 +320,11 @@ impl Client {
 
     /// Runs a transaction: evaluates its conditions and applies one of its two branches atomically.
     ///
-    /// A transaction whose steps only read is a linearizable read.
-    ///
     /// # Errors
     /// Returns [`Error::Rejected`] if neither branch was applied, and [`Error::Uncertain`] if the result is unknown.
     /// A failed condition is not an error: check [`Outcome::held`].
     pub async fn transact(&self, transaction: &Transaction) -> Result<Outcome> {
-        let arguments = transaction.arguments()?;
-        let request = if transaction.is_read_only() {
-            Request {
-                consistency: Consistency::Linearizable,
-                ..self.0.request("read_txn", arguments)
-            }
-        } else {
-            self.0.request("txn", arguments)
-        };
-        let reply = self.0.call(request).await?;
+        let reply = self.send_request("txn", transaction.arguments()?).await?;
         transaction.read_outcome(reply.result, reply.revision, self.1.binary_keys)
     }
 

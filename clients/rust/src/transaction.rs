@@ -280,12 +280,6 @@ impl Transaction {
         self
     }
 
-    /// Returns whether neither branch has a write.
-    pub(crate) fn is_read_only(&self) -> bool {
-        let mut steps = self.steps.iter().chain(&self.else_steps);
-        steps.all(|step| matches!(step.name, "get" | "range"))
-    }
-
     pub(crate) fn arguments(&self) -> Result<Arguments> {
         if self.conditions.len() + self.steps.len() + self.else_steps.len() > MAX_TXN_OPERATIONS {
             let message = format!(

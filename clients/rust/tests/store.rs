@@ -176,24 +176,3 @@ async fn largest_value_and_revision_reach_reads_and_watches() {
     let error = store.put("/k", vec![0; max_bytes]).await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::RequestTooLarge));
 }
-
-#[tokio::test]
-async fn transaction_without_writes_adds_no_log_entry() {
-    const TRANSACTION_COUNT: u64 = 50;
-    let cluster = Cluster::start(1);
-    let store = cluster.client();
-    let written = store.put("/k", "a").await.unwrap();
-    let index_before = store.status().await.unwrap().applied_index;
-
-    let transaction = Transaction::when([Condition::absent("/k")]).otherwise([Step::get("/k")]);
-    for _ in 0..TRANSACTION_COUNT {
-        let outcome = store.transact(&transaction).await.unwrap();
-        assert_eq!((outcome.held, outcome.revision), (false, written.revision));
-        assert!(matches!(&*outcome.outputs, [Output::Read(Some(record))] if record.value == b"a"));
-    }
-    // The node appends a few entries of its own.
-    assert!(store.status().await.unwrap().applied_index < index_before + TRANSACTION_COUNT);
-
-    let delete = Transaction::when([Condition::absent("/k")]).otherwise([Step::delete("/k")]);
-    assert_eq!(store.transact(&delete).await.unwrap().outputs, [Output::Removed(1)]);
-}

@@ -483,7 +483,7 @@ class AsyncMetadataStore(AsyncAdminStore):
     async def txn(self, what: Txn) -> Outcome:
         """Run a transaction: evaluate its conditions, and apply one branch atomically in a single revision.
 
-        Values are compared as in `compare_and_swap`. A transaction whose steps only read is a linearizable read.
+        Values are compared as in `compare_and_swap`.
 
         Args:
             what: The transaction, built with `when(…).then(…).otherwise(…)`.
@@ -507,7 +507,7 @@ class AsyncMetadataStore(AsyncAdminStore):
 
         while True:
             try:
-                request, consistency = comparison.choose_read_path(next_request())
+                request = next_request()
             except StopIteration as stop:
                 result: T = stop.value
                 return result
@@ -516,7 +516,7 @@ class AsyncMetadataStore(AsyncAdminStore):
             if remaining_ms < 1:
                 raise comparison.contention_error(self._timeout_ms)
             try:
-                call = await self._call(request, consistency, timeout_ms=remaining_ms, cluster_id=cluster_id)
+                call = await self._call(request, SESSION, timeout_ms=remaining_ms, cluster_id=cluster_id)
             except Compacted as error:
                 next_request = partial(request_sequence.throw, error)
                 continue

@@ -30,26 +30,14 @@ from danube_raft.client.transaction import (
 )
 from danube_raft.client.value import RAW, Codec, are_equal, stores_json
 from danube_raft.errors import Compacted, InvalidArgument, Timeout
-from danube_raft.wire.client import LINEARIZABLE, SESSION, Consistency, validate_before_sending
+from danube_raft.wire.client import validate_before_sending
 from danube_raft.wire.declarations import OMITTED
 from danube_raft.wire.key_operations import CompareAndSwapOp, RangeOp
-from danube_raft.wire.transactions import (
-    EMPTY,
-    EXISTS,
-    RELATIONS,
-    STEP_NAME,
-    TXN,
-    ReadTxnOp,
-    TxnOp,
-    TxnResult,
-    WireCondition,
-    parse_condition,
-)
+from danube_raft.wire.transactions import EMPTY, EXISTS, RELATIONS, TxnOp, TxnResult, WireCondition, parse_condition
 
 T = TypeVar("T")
 RequestSequence = Generator[Request[Any], tuple[Any, int], T]
 
-READ_STEP_NAMES = ("get", "range")
 MAX_OPTIMISTIC_ATTEMPTS = 10
 """Maximum number of optimistic attempts that `_run_txn_optimistically` makes under contention."""
 
@@ -156,7 +144,7 @@ def transact(codec: Codec, txn: Txn) -> RequestSequence[Outcome]:
     )
     if all(condition.field != "value" for condition in conditions):
         return (yield from _run_txn_once(request))
-    if any(step.name not in READ_STEP_NAMES for step in txn.else_steps):
+    if any(step.name not in ("get", "range") for step in txn.else_steps):
         # The `otherwise` branch writes, so the nodes must not take it merely because of a different JSON encoding.
         validate_before_sending(request.op, request.args)
         return (yield from _run_txn_optimistically(codec, txn, op, conditions))
@@ -172,19 +160,6 @@ def transact(codec: Codec, txn: Txn) -> RequestSequence[Outcome]:
         if not succeeded:
             return outcome
         request = operation.txn(codec, txn, op._replace(compare=_encode_conditions(codec, conditions)))
-
-
-def choose_read_path(request: Request[T]) -> tuple[Request[T], Consistency]:
-    """Return a request of a sequence as it is sent, and its consistency level.
-
-    A transaction that only reads has the same result as a linearizable read, which needs no entry in the log. Any other
-    read of a sequence names a revision, or is verified by the write after it.
-    """
-    if request.op == TXN:
-        op = TxnOp(*request.args)
-        if all(step[STEP_NAME] in READ_STEP_NAMES for step in (*op.then, *op.else_)):
-            return request._replace(op=ReadTxnOp.declaration.name), LINEARIZABLE
-    return request, SESSION
 
 
 def _encode_conditions(codec: Codec, conditions: tuple[Condition, ...]) -> tuple[WireCondition, ...]:
