@@ -1,10 +1,12 @@
 """Sequences of millions of small tuples that take a few bytes per tuple, instead of a Python object per field.
 
-Rows are tuples whose fields MessagePack can encode. They are kept in packed blocks. Nothing is written to disk.
+Rows are tuples of equal length whose fields MessagePack can encode. They are kept in compressed blocks, column by
+column, because the values of one column resemble each other. Nothing is written to disk.
 """
 
 from __future__ import annotations
 
+import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator
 from heapq import merge
@@ -29,16 +31,20 @@ class PackedRows:
 
     def extend(self, rows: Iterable[WireArray]) -> None:
         remaining_rows = iter(rows)
-        while block := list(islice(remaining_rows, MAX_BLOCK_ROWS)):
-            self._blocks.append(codec.pack(block))
+        while columns := list(zip(*islice(remaining_rows, MAX_BLOCK_ROWS), strict=True)):
+            self._blocks.append(zlib.compress(codec.pack(columns), 1))
 
     def __iter__(self) -> Iterator[WireArray]:
-        return chain.from_iterable(map(codec.unpack, self._blocks))
+        return chain.from_iterable(map(_unpack_block, self._blocks))
 
     def drain(self) -> Iterator[WireArray]:
         """Yield the rows, and free each block that has been read."""
-        blocks = (self._blocks.popleft() for _ in range(len(self._blocks)))
-        return chain.from_iterable(map(codec.unpack, blocks))
+        while self._blocks:
+            yield from _unpack_block(self._blocks.popleft())
+
+
+def _unpack_block(block: bytes) -> Iterator[WireArray]:
+    return zip(*codec.unpack(zlib.decompress(block)), strict=True)
 
 
 class RowSorter:
