@@ -36,7 +36,7 @@ from .write_limits import read_request_limit
 
 KEYS_PER_PAGE = 2_000
 MAX_LISTED_KEYS_PER_WANTED_KEY = 2
-"""Up to this ratio, keys are read by listing their common prefix, because that costs far less per key than a get."""
+"""Up to this ratio, a list of the common prefix shows which keys exist. That costs far less per key than a get."""
 CONFLICT_REASON = "another client has written the key in the meantime"
 _PER_KEY_ERRORS = (InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge)
 """A restore continues after these errors, because other keys can still be written."""
@@ -107,28 +107,30 @@ class RestoreScope:
 
     def current_versions_of(self, keys: Collection[bytes]) -> Iterator[KeyVersion]:
         """Yield the current version of each of these keys that exists, in the given order."""
+        candidates = map(to_key, self._drop_absent_keys(keys))
+        return self._classify(list(filter(None, self.store.get_many(candidates, consistency="linearizable"))))
+
+    def _drop_absent_keys(self, keys: Collection[bytes]) -> Iterable[bytes]:
+        """Skip the keys that a list shows to be absent, unless that list is long or not permitted."""
         prefix = to_key(commonprefix(list(keys)) or b"")  # noqa: RUF071 -- keys are no paths
         with suppress(PermissionDenied):
             if self.store.count(prefix, consistency="linearizable") <= MAX_LISTED_KEYS_PER_WANTED_KEY * len(keys):
-                return self._classify(self._select_from_list(prefix, keys))
-        return self._classify(list(filter(None, self.store.get_many(map(to_key, keys), consistency="linearizable"))))
-
-    def _select_from_list(self, prefix: AnyKey, keys: Collection[bytes]) -> list[Record]:
-        record_by_key: dict[bytes, Record | None] = dict.fromkeys(keys)
-        for record in chain.from_iterable(self._read_pages(prefix)):
-            if (key := key_bytes(record.key)) in record_by_key:
-                record_by_key[key] = record
-        return list(filter(None, record_by_key.values()))
+                pages = self._read_pages(prefix, keys_only=True)
+                existing_keys = {key_bytes(record.key) for record in chain.from_iterable(pages)}
+                return [key for key in keys if key in existing_keys]
+        return keys
 
     def _read_exact_key(self, revision: int | None) -> list[Record]:
         record = self.store.get(self.prefix, revision=revision, consistency="linearizable")
         return [] if record is None else [record]
 
-    def _read_pages(self, prefix: AnyKey) -> Iterator[list[Record]]:
+    def _read_pages(self, prefix: AnyKey, *, keys_only: bool = False) -> Iterator[list[Record]]:
         """The pages are not pinned to one revision, because a busy cluster would compact it during a long listing."""
         start = prefix
         end = prefix_end(prefix)
-        while records := self.store.range(start, end, limit=KEYS_PER_PAGE, consistency="linearizable"):
+        while records := self.store.range(
+            start, end, limit=KEYS_PER_PAGE, keys_only=keys_only, consistency="linearizable"
+        ):
             yield records
             start = next_key(records[-1].key)
 
