@@ -62,6 +62,10 @@ class CommandTable(Mapping[str, Any]):
             self._built_commands[name] = _build_command(name)
         return self._built_commands[name]
 
+    def get(self, name: str, default: Any = None) -> Any:
+        """Unlike `Mapping.get`, this does not mistake a KeyError in the command's module for an unknown name."""
+        return self[name] if name in _DEFINITIONS else default
+
     def __iter__(self) -> Iterator[str]:
         return iter(_DEFINITIONS)
 
