@@ -61,6 +61,7 @@ class Applied(NamedTuple):
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
     feature_level: int = features.BASE
+    has_watches: bool = False
 
 
 class MemoryCapacity(NamedTuple):

@@ -84,7 +84,8 @@ from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 MAX_APPLY_DELAY_MS = 5
 """The maximum delay of committed entries to the kv-server, if no client or read on this node is waiting for them.
 
-Each message wakes the kv-server, which costs several times as much as applying one more write."""
+Each message wakes the kv-server, which costs several times as much as applying one more write. If it has watches,
+the delay counts from the previous message, so that the events of infrequent writes do not wait."""
 _DATA_PATH_MESSAGES = frozenset(
     (local.Durable, local.Propose, local.ReadIndex, local.Applied, local.LogChunk, local.StatusRequest)
 )
@@ -127,6 +128,8 @@ class Consensus(Handler):
         self._deferrable_message_count = 0
         """Number of messages in `kv_outbox` that may wait until `_kv_outbox_flush_deadline`."""
         self._kv_outbox_flush_deadline = NEVER
+        self._kv_outbox_flushed_at = 0
+        self._has_watches = False
         self._member_share = MemberShare()
         self._housekeeping_deadline = NEVER
         """When housekeeping must run even if no message arrives."""
@@ -294,6 +297,7 @@ class Consensus(Handler):
                 state.kv_outbox.clear()
                 self._deferrable_message_count = 0
                 self._kv_outbox_flush_deadline = NEVER
+                self._kv_outbox_flushed_at = now
         for receiver, term, message in peer_messages:
             state.send_with_term(receiver, term, message)
 
@@ -387,6 +391,7 @@ class Consensus(Handler):
     def _on_entries_applied(self, message: local.Applied, now: int) -> None:
         state = self._state
         state.feature_level = message.feature_level
+        self._has_watches = message.has_watches
         if state.is_kv_state_loaded:
             state.require_core().on_applied(message.index)
             return
@@ -455,7 +460,8 @@ class Consensus(Handler):
                 self._forwarding.forwarded_batches.complete(seq, now)
         elif state.is_kv_state_loaded and not is_awaited_by_read:
             self._deferrable_message_count += 1
-            self._kv_outbox_flush_deadline = min(self._kv_outbox_flush_deadline, now + MAX_APPLY_DELAY_MS)
+            due_at = MAX_APPLY_DELAY_MS + (self._kv_outbox_flushed_at if self._has_watches else now)
+            self._kv_outbox_flush_deadline = min(self._kv_outbox_flush_deadline, due_at)
 
     def _on_role_change(self, core: Core, role: local.Role, now: int) -> None:
         log_fields = {"role": role.role, "term": role.term, "leader": role.leader_id}

@@ -288,7 +288,8 @@ class KvServer(Handler):
 
         reporter = self._applied_index_reporter
         if reporter.deadline != NEVER and reporter.should_report(bool(self.outbox), now):
-            applied = new_tuple(local.Applied, (replica.machine.applied_index, replica.machine.feature_level))
+            machine = replica.machine
+            applied = new_tuple(local.Applied, (machine.applied_index, machine.feature_level, self.watches.count > 0))
             self.outbox.append((CONSENSUS, applied))
         if replica.slow_log.log_rate_limiter.due_at <= now:
             replica.slow_log.log_rate_limiter.tick(now)

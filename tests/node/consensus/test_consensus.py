@@ -356,6 +356,20 @@ def entry(index, node_id):
     return Entry(index, 2, KIND_BATCH, 0, 0, (node_id, 4, index), b"")
 
 
+def test_follower_with_watches_batches_only_frequent_entries():
+    node = make_follower()
+    node.receive(KV, local.Applied(20, has_watches=True))
+    node.advance(MAX_APPLY_DELAY_MS)
+    node.receive_from_peer(1, peer.AppendEntries(20, 2, 21, 0, (entry(21, 1),)))
+    assert [message.entries[0].index for message in node.pop_sent(local.Committed)] == [21]
+
+    node.advance(MAX_APPLY_DELAY_MS - 1)
+    node.receive_from_peer(1, peer.AppendEntries(21, 2, 22, 0, (entry(22, 3),)))
+    assert node.pop_sent(local.Committed) == []
+    node.advance(1)
+    assert [message.entries[0].index for message in node.pop_sent(local.Committed)] == [22]
+
+
 def test_follower_batches_committed_entries_proposed_by_other_nodes():
     node = make_follower()
     node.receive_from_peer(1, peer.AppendEntries(20, 2, 21, 0, (entry(21, 1),)))
