@@ -43,7 +43,7 @@ class ScriptedStore:
         pass
 
     def build_job(self, feature, size, seconds):
-        return Job(feature, size, 200, 1, seconds, "/data/", 10, 1, "/scratch/")
+        return Job(feature, size, 200, 1, seconds, "/data/", 10, 1, "/scratch/", "/sample/", 1, [0])
 
     def clean_up(self, job):
         self._jobs.append((self.system.name, job.feature))
@@ -70,6 +70,14 @@ def test_each_feature_has_a_small_and_a_large_size_within_its_bounds(seed):
 
 def test_another_seed_draws_other_sizes():
     assert draw_cases(1, ["list"]) != draw_cases(2, ["list"])
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_pauses_cover_each_quarter_of_the_period_and_differ_between_jobs(seed):
+    pauses = cases.draw_pauses(seed, 0)
+    assert [pause // 0.025 for pause in pauses] == [0, 1, 2, 3]
+    assert pauses == cases.draw_pauses(seed, 0)
+    assert pauses != cases.draw_pauses(seed, 1)
 
 
 @pytest.mark.parametrize("is_tenfold", [False, True])

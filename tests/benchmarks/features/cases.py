@@ -24,16 +24,24 @@ MAX_STEPS = DEFAULT_MAX_TXN_STEPS
 MAX_REQUEST_BYTES = 1_500_000
 """A little below etcd's default limit."""
 STORED_KEYS, LISTED_KEYS, CLIENTS = "keys in the store", "keys read", "concurrent clients"
+SAMPLE_READERS = ("list", "list-keys", "list-old", "count", "watch-backlog", "mirror")
+"""The features for which a driver may need a prefix with exactly `size` keys."""
+ETCD_SYNC_PERIOD_S = 0.1
+"""etcd serves the watches that have a backlog on a timer with this period."""
+PAUSE_COUNT = 4
 
 
 class Feature(NamedTuple):
-    """One operation, and what its size counts. `limit` is the highest size that the stores accept by default."""
+    """One operation, and what its size counts."""
 
     operation: str
     unit: str
     small: Bounds
     large: Bounds
     limit: int | None = None
+    """The highest size that the stores accept by default."""
+    min_seconds: float = 0
+    """The length of the shortest measurement that is fair."""
 
 
 def _with_clients(operation: str) -> Feature:
@@ -74,11 +82,19 @@ FEATURES = {
     "delete-prefix": Feature("delete a prefix", "keys", (50, 150), (2_000, 4_000)),
     "lease": Feature("grant a lease, put its keys in a transaction, revoke it", "keys", (1, 3), (50, 100), MAX_STEPS),
     "renew": _with_clients("renew the client's lease"),
+    # On etcd, a contender's watch starts at the current revision, so a handover may wait for the timer of backlogs.
     "lock": Feature("acquire and release a lock", "contenders", ONE, SEVERAL),
     "elect": Feature("campaign and resign", "contenders", ONE, (3, 5)),
     "watch-new": Feature("establish watches on different keys", "watches", (10, 30), (700, 1_300)),
     "watch-event": Feature("a put, until all watchers have its event", "watchers", ONE, (70, 130)),
-    "watch-backlog": Feature("watch from an old revision until caught up", "events", (50, 150), (3_000, 6_000)),
+    "watch-backlog": Feature(
+        "watch from an old revision until caught up",
+        "events",
+        (50, 150),
+        (3_000, 6_000),
+        # On etcd, a pause and its operation take one period, so the last pause begins within this time.
+        min_seconds=(PAUSE_COUNT - 0.5) * ETCD_SYNC_PERIOD_S,
+    ),
     "mirror": Feature("list a prefix and watch it, until the copy is current", "keys", (50, 150), (5_000, 10_000)),
     "members": _with_clients("list the members"),
     "status": _with_clients("read a node's status"),
@@ -117,6 +133,16 @@ def _draw(seed: int, name: str, bounds: Bounds) -> int:
 def draw_value_bytes(seed: int) -> int:
     """The size of an ordinary value."""
     return _draw(seed, "value", VALUE_BYTES)
+
+
+def draw_pauses(seed: int, job_number: int) -> list[float]:
+    """Pauses in seconds that are spread evenly over the period of etcd's timer, from a random offset.
+
+    Without a pause, an operation would begin just after the timer has ended the one before, and wait a whole period.
+    A user waits half of it on average. Independent draws would need many more operations to approach that mean.
+    """
+    offset = random.Random(f"{seed} pauses {job_number}").random()
+    return [(offset + index) * ETCD_SYNC_PERIOD_S / PAUSE_COUNT for index in range(PAUSE_COUNT)]
 
 
 def _draw_sizes(seed: int, name: str, is_tenfold: bool) -> tuple[int, int]:

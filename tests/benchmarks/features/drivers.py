@@ -16,6 +16,7 @@ import os
 import select
 import signal
 import subprocess
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -41,9 +42,19 @@ class Job(NamedTuple):
     """The prefix of the data keys, which continue with their number in eight digits. Drivers only read them."""
     data_keys: int
     data_revision: int
-    """A revision at which all data keys existed. For `list-old`, every tenth was overwritten after it."""
+    """A revision at which all data keys existed. For `list-old`, every tenth got another value after it."""
     scratch: str
     """A new prefix for the job's writes. The harness deletes its keys afterwards."""
+    sample: str
+    """For `SAMPLE_READERS`, a prefix with `size` keys that are numbered like the data keys. A case's jobs share it.
+
+    For `list-old`, these keys existed at `data_revision`, and every tenth got a shorter value after it.
+    Only `mirror` writes here: it may overwrite the first key.
+    """
+    sample_revision: int
+    """The first revision that has any key of the sample."""
+    pauses: Sequence[float]
+    """The untimed seconds before each operation of `watch-backlog`, in a cycle. `draw_pauses` has the reason."""
 
 
 class DriverError(Exception):

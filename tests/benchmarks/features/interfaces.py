@@ -42,7 +42,8 @@ def _cli_command(store: str, tree: Path) -> Command:
     if store != ETCD:
         return [*driver, tree]
     tools = [build.build_etcd_tool("etcdctl"), build.build_etcd_tool("etcdutl")]
-    return [*driver, *tools, build.build_go_program("server")]
+    programs = [build.build_go_program("server"), build.build_go_program("features")]
+    return [*driver, *tools, *programs]
 
 
 def _rust_command(_store: str, tree: Path) -> Command:

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from tests.benchmarks.features.cases import Case
+from tests.benchmarks.features.cases import FEATURES, Case
 from tests.benchmarks.features.drivers import Driver, DriverError, Job
 from tests.benchmarks.features.interfaces import Interface
 from tests.benchmarks.features.stores import Store
@@ -64,7 +64,8 @@ def _has_feature(driver: Driver, case: Case) -> bool:
 
 
 def _run_job(case: Case, store: Store, driver: Driver, plan: Plan) -> Figures:
-    job = store.build_job(case.feature, case.size, plan.seconds)
+    seconds = max(plan.seconds, FEATURES[case.feature].min_seconds)
+    job = store.build_job(case.feature, case.size, seconds)
     try:
         figures = _measure_costs(store.system, driver, job) if plan.has_costs else _measure_rate(driver, job)
     except DriverError as error:

@@ -10,13 +10,13 @@ from __future__ import annotations
 import itertools
 import time
 
-from tests.benchmarks.features.cases import Case, draw_value_bytes
+from tests.benchmarks.features.cases import SAMPLE_READERS, Case, draw_pauses, draw_value_bytes
 from tests.benchmarks.features.drivers import Driver, Job
 from tests.benchmarks.features.interfaces import GO, Command, Interface
 from tests.benchmarks.systems import DANUBE, ETCD, System
 from tests.support.nodes.real_cluster import hold_for
 
-DATA_PREFIX, SCRATCH_PREFIX = "/data/", "/scratch/"
+DATA_PREFIX, SAMPLE_PREFIX, SCRATCH_PREFIX = "/data/", "/sample/", "/scratch/"
 IDLE_INTERVAL_S = 0.04
 IDLE_CPU_S = 0.025
 """The CPU time of idle nodes within the interval. The kernel counts it in steps of 10 ms."""
@@ -40,6 +40,7 @@ class Store:
         self._job_numbers = itertools.count()
         self._data_keys = 0
         self._data_revision = 0
+        self._sample_revision = 0
         self._revision = 0
         self._compacted_revision = 0
 
@@ -55,18 +56,23 @@ class Store:
 
     def prepare(self, case: Case) -> None:
         """Bring the store into the state that a case starts from."""
+        self._revision = self._do_chore("clear-sample")
         if case.data_keys > self._data_keys:
             self._revision = self._do_chore("load", case.data_keys - self._data_keys)
             self._data_keys = case.data_keys
         if self._revision > self._compacted_revision:
             self._compacted_revision = self._data_revision = self._do_chore("compact")
             self._settle()
+        if case.feature in SAMPLE_READERS:
+            self._sample_revision = self._do_chore("fill-sample", case.size)
+            self._settle()
         if case.feature == "list-old":
-            self._data_revision = self._do_chore("overwrite")
+            self._data_revision = self._do_chore("overwrite", case.size)
             self._settle()
 
     def build_job(self, feature: str, size: int, seconds: float) -> Job:
         """A job with a new scratch prefix."""
+        number = next(self._job_numbers)
         return Job(
             feature=feature,
             size=size,
@@ -76,7 +82,10 @@ class Store:
             data=DATA_PREFIX,
             data_keys=self._data_keys,
             data_revision=self._data_revision,
-            scratch=f"{SCRATCH_PREFIX}{next(self._job_numbers)}/",
+            scratch=f"{SCRATCH_PREFIX}{number}/",
+            sample=SAMPLE_PREFIX,
+            sample_revision=self._sample_revision,
+            pauses=draw_pauses(self._seed, number),
         )
 
     def clean_up(self, job: Job) -> None:

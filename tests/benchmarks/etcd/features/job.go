@@ -9,15 +9,20 @@ import (
 )
 
 type job struct {
-	Feature      string
-	Size         int
-	ValueBytes   int `json:"value_bytes"`
-	Seed         uint64
-	Seconds      float64
-	Data         string
-	DataKeys     int   `json:"data_keys"`
-	DataRevision int64 `json:"data_revision"`
-	Scratch      string
+	Feature        string
+	Size           int
+	ValueBytes     int `json:"value_bytes"`
+	Seed           uint64
+	Seconds        float64
+	Data           string
+	DataKeys       int   `json:"data_keys"`
+	DataRevision   int64 `json:"data_revision"`
+	Scratch        string
+	Sample         string
+	SampleRevision int64 `json:"sample_revision"`
+	Pauses         []float64
+	// File is the input of the chore `import`.
+	File string
 }
 
 type result struct {
@@ -31,6 +36,10 @@ func (j job) dataKey(number int) string {
 
 func (j job) scratchKey(number int) string {
 	return fmt.Sprintf("%s%08d", j.Scratch, number)
+}
+
+func (j job) sampleKey(number int) string {
+	return fmt.Sprintf("%s%08d", j.Sample, number)
 }
 
 // random returns a generator that depends only on the job's seed and on the stream.
@@ -47,6 +56,16 @@ func (j job) value(length, stream int) string {
 	}
 	letters[0], letters[length-1] = '"', '"'
 	return string(letters)
+}
+
+func (j job) ordinaryValue(stream int) string {
+	return j.value(j.ValueBytes, stream)
+}
+
+// pause sleeps before the operation with this number.
+func (j job) pause(number int) {
+	seconds := j.Pauses[number%len(j.Pauses)]
+	time.Sleep(time.Duration(seconds * float64(time.Second)))
 }
 
 func (j job) hasTimeLeft(startedAt time.Time) bool {

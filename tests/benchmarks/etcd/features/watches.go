@@ -60,27 +60,28 @@ func watchEvent(j job) result {
 }
 
 func watchBacklog(j job) result {
-	firstRevision := currentRevision() + 1
-	commitAll(scratchPuts(j))
 	catchUp := func(watcher clientv3.Watcher) {
-		watch := watcher.Watch(ctx, j.Scratch, clientv3.WithPrefix(), clientv3.WithRev(firstRevision))
+		watch := watcher.Watch(ctx, j.Sample, clientv3.WithPrefix(), clientv3.WithRev(j.SampleRevision))
 		eventCount := 0
 		for eventCount < j.Size {
 			eventCount += len(receive(watch).Events)
 		}
 		expect("events", eventCount, j.Size)
 	}
-	// etcd serves backlogs on a timer, so a measurement that starts at a random time would vary widely.
 	timeWithWatcher(catchUp)
-	return j.repeatPart(func() time.Duration { return timeWithWatcher(catchUp) })
+	operationCount := 0
+	return j.repeatPart(func() time.Duration {
+		j.pause(operationCount)
+		operationCount++
+		return timeWithWatcher(catchUp)
+	})
 }
 
 func mirrorPrefix(j job) result {
-	commitAll(scratchPuts(j))
 	return j.repeat(func() {
 		mirrorCtx, cancel := context.WithCancel(ctx)
 		defer cancel()
-		syncer := mirror.NewSyncer(client, j.Scratch, 0)
+		syncer := mirror.NewSyncer(client, j.Sample, 0)
 		values := map[string][]byte{}
 		pages, failures := syncer.SyncBase(mirrorCtx)
 		for page := range pages {

@@ -1,6 +1,6 @@
 """The driver for the command line of either store. `../drivers.py` describes its protocol.
 
-Before STORE, it takes the measured checkout for danube-raft, and the paths of etcdctl, etcdutl and etcd for etcd.
+Before STORE, it takes the measured checkout for danube-raft, and the paths of `EtcdTool`'s programs for etcd.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@
 | get, put, list, txn, delete, lock, watch, members | the command of that name, or `get --prefix` | etcdctl's |
 | status | `node status` | `etcdctl endpoint status` |
 | export | `export` | `etcdctl get --prefix --write-out json` |
-| import | `import` | none; the nearest is one `etcdctl txn` for every 128 keys |
+| import | `import` | none; one process of the Go driver reads the file, and commits it in batches |
 | backup | `snapshot save` | `etcdctl snapshot save` |
 | restore | `node recover --from` | `etcdutl snapshot restore` |
 | start | `node start`, until a get returns | etcd, until a get returns |
@@ -16,7 +16,6 @@
 from __future__ import annotations
 
 import abc
-import base64
 import json
 import subprocess
 import time
@@ -27,6 +26,7 @@ from danube_raft import Key, MetadataStore, when
 from tests.benchmarks.build import python_for_checkout
 from tests.benchmarks.danube_cluster import use_checkout
 from tests.benchmarks.features.cases import MAX_STEPS
+from tests.benchmarks.systems import ETCD
 from tests.etcd.api.gateway import post_json
 from tests.support.etcd.hosts import Host, encode, format_flags, inherit_environment
 from tests.support.nodes.real_cluster import ClusterNode
@@ -63,8 +63,8 @@ class Tool(abc.ABC):
         return run(*self._client, *arguments, stdin=stdin)
 
     @abc.abstractmethod
-    def fill(self, values: Values) -> int:
-        """Write keys quickly, without the command line. Returns the revision of the first."""
+    def fill(self, values: Values) -> None:
+        """Write keys quickly, without the command line."""
 
     @abc.abstractmethod
     def put(self, key: str, value: str) -> None:
@@ -109,14 +109,12 @@ class DanubeTool(Tool):
         self._client = [self._program, "--endpoints", endpoints, "--timeout", TIMEOUT, "--key-file", ""]
         self._nodes: dict[Path, ClusterNode] = {}
 
-    def fill(self, values: Values) -> int:
+    def fill(self, values: Values) -> None:
         """See Tool."""
-        revisions = []
         with MetadataStore(self._endpoints) as store:
             for batch in _split_into_transactions(values):
                 puts = [Key(key).put(json.loads(value)) for key, value in batch.items()]
-                revisions.append(store.txn(when().then(*puts)).revision)
-        return revisions[0]
+                store.txn(when().then(*puts))
 
     def put(self, key: str, value: str) -> None:
         """See Tool."""
@@ -163,15 +161,16 @@ class DanubeTool(Tool):
 
 
 class EtcdTool(Tool):
-    """etcdctl, etcdutl and etcd."""
+    """etcdctl, etcdutl, etcd and the Go driver."""
 
     delete = "del"
     members = ("member", "list")
     status = ("endpoint", "status")
 
-    def __init__(self, etcdctl: Path, etcdutl: Path, server: Path, endpoints: str) -> None:
+    def __init__(self, etcdctl: Path, etcdutl: Path, server: Path, go_driver: Path, endpoints: str) -> None:
         self._etcdutl = etcdutl
         self._server = server
+        self._go_driver = [go_driver, ETCD, endpoints]
         self._endpoints = endpoints.split(",")
         self._client = [etcdctl, "--endpoints", endpoints, "--command-timeout", TIMEOUT]
         self._hosts: dict[Path, Host] = {}
@@ -183,13 +182,11 @@ class EtcdTool(Tool):
             return run(self._client[0], "--endpoints", self._endpoints[0], *arguments)
         return super().call(*arguments, stdin=stdin)
 
-    def fill(self, values: Values) -> int:
+    def fill(self, values: Values) -> None:
         """See Tool."""
-        revisions = []
         for batch in _split_into_transactions(values):
             puts = [{"request_put": {"key": encode(key), "value": encode(value)}} for key, value in batch.items()]
-            revisions.append(int(post_json(self._endpoints[0], "kv/txn", success=puts)["header"]["revision"]))
-        return revisions[0]
+            post_json(self._endpoints[0], "kv/txn", success=puts)
 
     def put(self, key: str, value: str) -> None:
         """See Tool."""
@@ -216,10 +213,7 @@ class EtcdTool(Tool):
 
     def import_file(self, file: Path) -> None:
         """See Tool."""
-        records = json.loads(file.read_bytes())["kvs"]
-        values = {base64.b64decode(each["key"]).decode(): base64.b64decode(each["value"]).decode() for each in records}
-        for batch in _split_into_transactions(values):
-            self.commit(batch)
+        run(*self._go_driver, stdin=json.dumps({"feature": "import", "file": str(file)}))
 
     def restore(self, backup: Path, directory: Path) -> None:
         """See Tool."""

@@ -6,6 +6,7 @@ Neither command line reads a range of keys, so a list is a prefix with a limit. 
 from __future__ import annotations
 
 import functools
+import itertools
 import json
 import random
 import string
@@ -70,6 +71,10 @@ def _draw_scratch_values(job: Job) -> Values:
     return {f"{job.scratch}{number:08d}": value for number in range(job.size)}
 
 
+def _expect_scratch_values(tool: Tool, job: Job) -> None:
+    _expect(tool.call("get", job.scratch, "--prefix"), _draw_value(job, job.value_bytes), job.size)
+
+
 def _last_data_key(job: Job) -> str:
     return f"{job.data}{job.data_keys - 1:08d}"
 
@@ -105,7 +110,9 @@ def _list(tool: Tool, job: Job, options: tuple[str, ...] = ()) -> Timing:
 
 def _txn_puts(tool: Tool, job: Job) -> Timing:
     values = _draw_scratch_values(job)
-    return _repeat(job, lambda: tool.commit(values))
+    timing = _repeat(job, lambda: tool.commit(values))
+    _expect_scratch_values(tool, job)
+    return timing
 
 
 def _delete_prefix(tool: Tool, job: Job) -> Timing:
@@ -123,8 +130,13 @@ def _lock(tool: Tool, job: Job) -> Timing:
 
 
 def _watch_backlog(tool: Tool, job: Job) -> Timing:
-    revision = tool.fill(_draw_scratch_values(job))
-    return _repeat(job, lambda: _expect(tool.watch(job.scratch, revision, job.size), job.scratch, job.size))
+    pauses = itertools.cycle(job.pauses)
+
+    def step() -> float:
+        time.sleep(next(pauses))
+        return _time(lambda: _expect(tool.watch(job.sample, job.sample_revision, job.size), job.sample, job.size))
+
+    return _repeat_part(job, step)
 
 
 def _members(tool: Tool, job: Job) -> Timing:
@@ -151,7 +163,7 @@ def _import(tool: Tool, job: Job) -> Timing:
         file.flush()
         # A second import would overwrite keys instead of creating them.
         duration_s = _time(lambda: tool.import_file(Path(file.name)))
-    _expect(tool.call("get", job.scratch, "--prefix", "--keys-only"), job.scratch, job.size)
+    _expect_scratch_values(tool, job)
     return Timing(1, duration_s)
 
 
@@ -176,8 +188,20 @@ def _save_backup(tool: Tool, data_keys: int) -> Path:
     return file
 
 
+@functools.cache
+def _create_stopped_node(tool: Tool, data_keys: int, last_key: str) -> Path:
+    """The directory of a restored node that has served the last key, so that the work after a restore is done."""
+    directory = Path(tempfile.mkdtemp())
+    tool.restore(_save_backup(tool, data_keys), directory)
+    _, exists = tool.time_start(directory, last_key)
+    assert exists, "the restored node lacks the last key"
+    return directory
+
+
 def _restore(tool: Tool, job: Job) -> Timing:
     backup = _save_backup(tool, job.data_keys)
+    # This checks the same command on the same backup, once for all rounds.
+    _create_stopped_node(tool, job.data_keys, _last_data_key(job))
 
     def step() -> float:
         with tempfile.TemporaryDirectory() as directory:
@@ -186,18 +210,10 @@ def _restore(tool: Tool, job: Job) -> Timing:
     return _repeat_part(job, step)
 
 
-@functools.cache
-def _create_stopped_node(tool: Tool, data_keys: int) -> Path:
-    """The directory of a node that has run once, so that the work after a restore is done."""
-    directory = Path(tempfile.mkdtemp())
-    tool.restore(_save_backup(tool, data_keys), directory)
-    tool.time_start(directory, "/")
-    return directory
-
-
 def _start(tool: Tool, job: Job) -> Timing:
     def restart() -> float:
-        duration_s, exists = tool.time_start(_create_stopped_node(tool, job.data_keys), _last_data_key(job))
+        key = _last_data_key(job)
+        duration_s, exists = tool.time_start(_create_stopped_node(tool, job.data_keys, key), key)
         assert exists, "the node lacks the last key"
         return duration_s
 

@@ -5,6 +5,7 @@ With a blocking library, the coroutine never suspends. It then needs no event lo
 
 import asyncio
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 
@@ -31,6 +32,9 @@ class AsyncioCaller:
 
     run_calls = run_clients
 
+    async def sleep(self, seconds):
+        await asyncio.sleep(seconds)
+
     async def read_line(self):
         return await asyncio.to_thread(sys.stdin.readline)
 
@@ -55,6 +59,9 @@ class BlockingCaller:
     async def run_calls(self, coroutines):
         """Run the calls of one client, which cannot overlap."""
         return [await coroutine for coroutine in coroutines]
+
+    async def sleep(self, seconds):
+        time.sleep(seconds)  # noqa: ASYNC251 -- there is no event loop
 
     async def read_line(self):
         return sys.stdin.readline()

@@ -184,9 +184,23 @@ class Grpcio(Adapter):
         return [next(events).value for _ in range(count)]
 
     async def mirror(self, stack, prefix):
+        async def wait_for_copy(revision):
+            record = await self._next_record(events)
+            assert record.mod_revision == revision
+            copy[record.key] = record
+            return copy
+
+        records, revision = await self._list_prefix(prefix)
+        events = await self._watch_prefix(stack, prefix, revision + 1)
+        copy = {record.key: record for record in records}
+        return wait_for_copy
+
+    async def _list_prefix(self, prefix):
         response = await self._range(**span_prefix(prefix))
-        await self._watch_prefix(stack, prefix, response.header.revision + 1)
-        return {record.key: record for record in response.kvs}
+        return response.kvs, response.header.revision
+
+    async def _next_record(self, events):
+        return next(events)
 
     async def count_members(self):
         response = await self.result(self.cluster.MemberList(rpc.MemberListRequest()))
@@ -257,7 +271,10 @@ class Aetcd(Grpcio):
         events = await self._watch_prefix(stack, prefix, revision)
         return [(await anext(events)).kv.value for _ in range(count)]
 
-    async def mirror(self, stack, prefix):
+    async def _list_prefix(self, prefix):
         records = await self.client.get_prefix(prefix.encode())
-        await self._watch_prefix(stack, prefix, records.header.revision + 1)
-        return {record.key: record for record in records}
+        return records, records.header.revision
+
+    async def _next_record(self, events):
+        event = await anext(events)
+        return event.kv

@@ -107,7 +107,12 @@ class Synchronous(Adapter):
         return [(await self.caller.next(watch)).value for _ in range(count)]
 
     async def mirror(self, stack, prefix):
-        return await self.caller.enter(stack, self.store.mirror(prefix))
+        async def wait_for_copy(revision):
+            await self.result(mirror.wait(revision))
+            return mirror
+
+        mirror = await self.caller.enter(stack, self.store.mirror(prefix))
+        return wait_for_copy
 
     async def count_members(self):
         return len(await self.result(self.store.members()))

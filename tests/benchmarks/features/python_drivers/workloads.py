@@ -1,5 +1,6 @@
 """What each feature prepares, times and checks. A workload returns the number of operations and their seconds."""
 
+import itertools
 import random
 import time
 from contextlib import AsyncExitStack
@@ -19,6 +20,9 @@ class Job:
         self.data_keys = fields["data_keys"]
         self.data_revision = fields["data_revision"]
         self.scratch = fields["scratch"]
+        self.sample = fields["sample"]
+        self.sample_revision = fields["sample_revision"]
+        self.pauses = fields["pauses"]
         self.random = random.Random(fields["seed"])
         self.value = self.random.randbytes(fields["value_bytes"])
 
@@ -27,6 +31,9 @@ class Job:
 
     def draw_data_key(self):
         return self.data_key(self.random.randrange(self.data_keys))
+
+    def sample_key(self, index):
+        return f"{self.sample}{index:08d}"
 
     def scratch_key(self, index):
         return f"{self.scratch}{index:08d}"
@@ -41,10 +48,10 @@ def check(actual, expected):
 
 
 async def fill(adapter, job):
-    """Write the scratch keys, and return the first revision that has any of them."""
+    """Write the scratch keys."""
     keys = job.scratch_keys()
-    batches = [keys[start : start + BATCH_KEYS] for start in range(0, len(keys), BATCH_KEYS)]
-    return min([await adapter.put_keys(batch, job.value) for batch in batches])
+    for start in range(0, len(keys), BATCH_KEYS):
+        await adapter.put_keys(keys[start : start + BATCH_KEYS], job.value)
 
 
 # ---------------------------------------------------------------- timing
@@ -166,8 +173,16 @@ async def list_values(adapter, job):
     check_values(await adapter.list_values(job.data, job.data_key(job.size)), job)
 
 
-async def list_old_values(adapter, job):
-    check_values(await adapter.list_values(job.data, job.data_key(job.size), revision=job.data_revision), job)
+async def time_old_list(adapter, job):
+    async def list_old_values():
+        values = await adapter.list_values(job.data, job.data_key(job.size), revision=job.data_revision)
+        check_values(values, job)
+        return values
+
+    old_values = await list_old_values()
+    if old_values[0] == await adapter.get(job.data_key(0), is_local=False):
+        raise AssertionError("the list at an old revision has the current value")
+    return await time_clients(adapter, job, [list_old_values])
 
 
 async def list_keys(adapter, job):
@@ -178,14 +193,9 @@ async def list_first_values(adapter, job):
     check_values(await adapter.list_first_values(job.data, job.size), job)
 
 
-async def time_count(adapter, job):
+async def count_keys(adapter, job):
     """The native client counts only prefixes."""
-
-    async def count():
-        check(await adapter.count(job.scratch), job.size)
-
-    await fill(adapter, job)
-    return await time_clients(adapter, job, [count])
+    check(await adapter.count(job.sample), job.size)
 
 
 async def read_pages(adapter, job):
@@ -198,10 +208,15 @@ async def read_pages(adapter, job):
 # ---------------------------------------------------------------- leases and locks
 
 
-async def use_lease(adapter, job):
-    lease = await adapter.grant(LEASE_TTL_S)
-    await adapter.put_keys(job.scratch_keys(), job.value, lease)
-    await adapter.revoke(lease)
+async def time_lease(adapter, job):
+    async def use_lease():
+        lease = await adapter.grant(LEASE_TTL_S)
+        await adapter.put_keys(job.scratch_keys(), job.value, lease)
+        await adapter.revoke(lease)
+
+    timing = await time_clients(adapter, job, [use_lease])
+    check(await adapter.count(job.scratch), 0)
+    return timing
 
 
 async def create_renewal(adapter, _job, stack):
@@ -245,17 +260,22 @@ async def time_watch_event(adapter, job):
 
 async def time_watch_backlog(adapter, job):
     async def catch_up(stack):
-        check_values(await adapter.read_events(stack, job.scratch, revision, job.size), job)
+        check_values(await adapter.read_events(stack, job.sample, job.sample_revision, job.size), job)
 
-    revision = await fill(adapter, job)
-    return await time_rounds(job, catch_up)
+    async with AsyncExitStack() as stack:
+        await catch_up(stack)
+    pauses = itertools.cycle(job.pauses)
+    return await time_rounds(job, catch_up, prepare=lambda: adapter.caller.sleep(next(pauses)))
 
 
 async def time_mirror(adapter, job):
-    async def mirror(stack):
-        check(len(await adapter.mirror(stack, job.scratch)), job.size)
+    """The native mirror opens before a node serves its watch. On both stores, the copy must therefore receive a put."""
 
-    await fill(adapter, job)
+    async def mirror(stack):
+        wait_for_copy = await adapter.mirror(stack, job.sample)
+        revision = await adapter.put(job.sample_key(0), job.value)
+        check(len(await wait_for_copy(revision)), job.size)
+
     return await time_rounds(job, mirror)
 
 
@@ -278,15 +298,15 @@ WORKLOADS = {
     "get-value": time_get_value,
     "list": by_one_client(list_values),
     "list-keys": by_one_client(list_keys),
-    "list-old": by_one_client(list_old_values),
-    "count": time_count,
+    "list-old": time_old_list,
+    "count": by_one_client(count_keys),
     "list-limit": by_one_client(list_first_values),
     "pages": by_one_client(read_pages),
     "txn-gets": by_one_client(txn_gets),
     "txn-puts": by_one_client(txn_puts),
     "update": time_update,
     "delete-prefix": time_delete_prefix,
-    "lease": by_one_client(use_lease),
+    "lease": time_lease,
     "renew": by_lease_holders(create_renewal),
     "lock": by_lease_holders(create_locker),
     "elect": by_lease_holders(create_candidate),

@@ -135,10 +135,13 @@ impl Store for Client {
         Ok(totals)
     }
 
-    async fn mirror(&self, prefix: &str) -> Result<(Mirror, usize)> {
-        let mirror = self.mirror(prefix).await?;
-        let key_count = mirror.count()?;
-        Ok((mirror, key_count))
+    async fn mirror(&self, prefix: &str) -> Result<Mirror> {
+        Ok(self.mirror(prefix).await?)
+    }
+
+    async fn wait_for_copy(&self, mirror: &mut Mirror, revision: u64) -> Result<usize> {
+        mirror.wait(revision).await?;
+        Ok(mirror.count()?)
     }
 
     async fn count_members(&self) -> Result<usize> {

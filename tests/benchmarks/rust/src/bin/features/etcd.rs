@@ -181,13 +181,23 @@ impl Store for Etcd {
         Ok(totals)
     }
 
-    async fn mirror(&self, prefix: &str) -> Result<(Self::Mirror, usize)> {
+    async fn mirror(&self, prefix: &str) -> Result<Self::Mirror> {
         let mut response = self.kv().get(prefix, Some(GetOptions::new().with_prefix())).await?;
         let stream = self.watch_prefix(prefix, read_revision(response.header())? + 1).await?;
         let index = |record: KeyValue| (record.key().to_vec(), record);
-        let records: BTreeMap<_, _> = response.take_kvs().into_iter().map(index).collect();
-        let key_count = records.len();
-        Ok(((records, stream), key_count))
+        Ok((response.take_kvs().into_iter().map(index).collect(), stream))
+    }
+
+    async fn wait_for_copy(&self, (records, stream): &mut Self::Mirror, revision: u64) -> Result<usize> {
+        loop {
+            for event in stream.message().await?.ok_or("the watch has ended")?.events() {
+                let record = event.kv().ok_or("the record is missing")?;
+                records.insert(record.key().to_vec(), record.clone());
+                if record.mod_revision() as u64 == revision {
+                    return Ok(records.len());
+                }
+            }
+        }
     }
 
     async fn count_members(&self) -> Result<usize> {

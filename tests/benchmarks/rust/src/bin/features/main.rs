@@ -1,7 +1,7 @@
 //! The Rust driver of `scripts/bench features`: `features STORE ENDPOINTS`.
 //!
 //! `tests/benchmarks/features/drivers.py` describes its protocol. The client of danube-raft lists only prefixes, so the
-//! lists of both stores read a prefix that the driver fills. That client has no page size, so `pages` is omitted.
+//! lists of both stores read the job's sample. That client has no page size, so `pages` is omitted.
 
 mod danube;
 mod etcd;
@@ -81,8 +81,9 @@ trait Store {
     async fn watch_prefix(&self, prefix: &str, revision: u64) -> Result<Self::Watches>;
     /// Receives `count` events, which the watches share equally.
     async fn receive(&self, watches: &mut Self::Watches, count: usize) -> Result<Totals>;
-    /// Returns a mirror and the number of its keys.
-    async fn mirror(&self, prefix: &str) -> Result<(Self::Mirror, usize)>;
+    async fn mirror(&self, prefix: &str) -> Result<Self::Mirror>;
+    /// Waits until a mirror has reached a revision, and returns the number of its keys.
+    async fn wait_for_copy(&self, mirror: &mut Self::Mirror, revision: u64) -> Result<usize>;
 
     async fn count_members(&self) -> Result<usize>;
     async fn has_leader(&self) -> Result<bool>;

@@ -45,22 +45,31 @@ pub struct Job {
     value: Vec<u8>,
     data: String,
     data_keys: usize,
+    data_revision: u64,
     scratch: String,
+    sample: String,
+    sample_revision: u64,
+    pauses: Vec<Duration>,
 }
 
 impl Job {
     pub fn parse(fields: &Value) -> Option<Job> {
         let text = |name: &str| Some(fields.get(name)?.as_str()?.to_owned());
         let number = |name: &str| fields.get(name)?.as_u64();
+        let pauses = fields.get("pauses")?.as_array()?;
         fastrand::seed(number("seed")?);
         Some(Job {
             feature: text("feature")?,
             size: number("size")? as usize,
-            duration: Duration::from_secs_f64(fields.get("seconds")?.as_f64()?),
+            duration: parse_seconds(fields.get("seconds")?)?,
             value: draw_bytes(number("value_bytes")? as usize),
             data: text("data")?,
             data_keys: number("data_keys")? as usize,
+            data_revision: number("data_revision")?,
             scratch: text("scratch")?,
+            sample: text("sample")?,
+            sample_revision: number("sample_revision")?,
+            pauses: pauses.iter().map(parse_seconds).collect::<Option<_>>()?,
         })
     }
 
@@ -89,6 +98,10 @@ pub struct Timing {
     pub duration: Duration,
 }
 
+fn parse_seconds(field: &Value) -> Option<Duration> {
+    field.as_f64().map(Duration::from_secs_f64)
+}
+
 fn draw_bytes(count: usize) -> Vec<u8> {
     std::iter::repeat_with(|| fastrand::u8(..)).take(count).collect()
 }
@@ -100,13 +113,11 @@ fn check<T: Debug + PartialEq>(actual: T, expected: T) -> Result<()> {
     Ok(())
 }
 
-/// Writes the keys, and returns the revision of each transaction.
-async fn fill(store: &impl Store, job: &Job, keys: &[String]) -> Result<Vec<u64>> {
-    let mut revisions = Vec::new();
+async fn fill(store: &impl Store, job: &Job, keys: &[String]) -> Result<()> {
     for batch in keys.chunks(BATCH_KEYS) {
-        revisions.push(store.put_keys(batch, &job.value, None).await?);
+        store.put_keys(batch, &job.value, None).await?;
     }
-    Ok(revisions)
+    Ok(())
 }
 
 /// Repeats the operation concurrently for each client, which has its own state.
@@ -140,16 +151,16 @@ async fn by_one_client(job: &Job, operation: impl AsyncFn() -> Result<()>) -> Re
     time_clients(job, &mut [()], async |()| operation().await).await
 }
 
-/// Repeats the operation. Neither `prepare` nor the dropping of the operation's result is timed.
-async fn time_rounds<P, T>(
+/// Repeats the operation. Neither `prepare`, which gets the round's number, nor the dropping of a result is timed.
+async fn time_rounds<T>(
     job: &Job,
-    prepare: impl AsyncFn() -> Result<P>,
+    prepare: impl AsyncFn(usize) -> Result<()>,
     operation: impl AsyncFn() -> Result<T>,
 ) -> Result<Timing> {
     let mut timing = Timing::default();
     let started_at = Instant::now();
     while timing.operations == 0 || started_at.elapsed() < job.duration {
-        prepare().await?;
+        prepare(timing.operations as usize).await?;
         let round_started_at = Instant::now();
         let _result = operation().await?;
         timing.duration += round_started_at.elapsed();
@@ -164,10 +175,14 @@ pub async fn run(store: &impl Store, job: &Job) -> Result<Timing> {
         "get-serializable" => time_get(store, job, true).await,
         "put" => time_put(store, job).await,
         "put-value" | "get-value" | "update" => time_value(store, job).await,
-        "list" | "list-keys" | "list-old" | "count" | "mirror" => time_prefix(store, job).await,
+        "list" => time_list(store, job, Query::default()).await,
+        "list-keys" => time_key_list(store, job).await,
+        "list-old" => time_old_list(store, job).await,
+        "count" => by_one_client(job, async || check(store.count(&job.sample).await?, job.size)).await,
+        "mirror" => time_mirror(store, job).await,
         "list-limit" => time_limited_list(store, job).await,
         "txn-gets" => time_txn_gets(store, job).await,
-        "txn-puts" => by_one_client(job, async || fill(store, job, &job.scratch_keys()).await.map(drop)).await,
+        "txn-puts" => by_one_client(job, async || fill(store, job, &job.scratch_keys()).await).await,
         "delete-prefix" => time_delete_prefix(store, job).await,
         "lease" => time_lease(store, job).await,
         "renew" => time_renewals(store, job).await,
@@ -208,35 +223,41 @@ async fn time_value(store: &impl Store, job: &Job) -> Result<Timing> {
     }
 }
 
-/// The features that read a prefix with `size` keys.
-async fn time_prefix(store: &impl Store, job: &Job) -> Result<Timing> {
-    let keys = job.scratch_keys();
-    let revisions = fill(store, job, &keys).await?;
-    let mut query = Query::default();
-    match job.feature.as_str() {
-        "count" => return by_one_client(job, async || check(store.count(&job.scratch).await?, job.size)).await,
-        "mirror" => return time_mirror(store, job).await,
-        "list-keys" => query.keys_only = true,
-        "list-old" => {
-            query.revision = revisions.last().copied();
-            let overwritten_keys: Vec<String> = keys.into_iter().step_by(10).collect();
-            fill(store, job, &overwritten_keys).await?;
-        }
-        _ => {}
-    }
-    by_one_client(job, async || {
-        check(store.list(&job.scratch, query).await?.records, job.size)
-    })
-    .await
+async fn time_list(store: &impl Store, job: &Job, query: Query) -> Result<Timing> {
+    by_one_client(job, async || job.check_records(store.list(&job.sample, query).await?)).await
 }
 
+async fn time_key_list(store: &impl Store, job: &Job) -> Result<Timing> {
+    let query = Query {
+        keys_only: true,
+        ..Query::default()
+    };
+    let expected = Totals {
+        records: job.size,
+        value_bytes: 0,
+    };
+    by_one_client(job, async || check(&store.list(&job.sample, query).await?, &expected)).await
+}
+
+/// Some current values are shorter, so only the old ones have the expected bytes.
+async fn time_old_list(store: &impl Store, job: &Job) -> Result<Timing> {
+    let query = Query {
+        revision: Some(job.data_revision),
+        ..Query::default()
+    };
+    time_list(store, job, query).await
+}
+
+/// The native mirror opens before a node serves its watch. On both stores, the copy must therefore receive a put.
 async fn time_mirror(store: &impl Store, job: &Job) -> Result<Timing> {
+    let key = format!("{}{:08}", job.sample, 0);
     let open = async || {
-        let (mirror, key_count) = store.mirror(&job.scratch).await?;
-        check(key_count, job.size)?;
+        let mut mirror = store.mirror(&job.sample).await?;
+        let revision = store.put(&key, &job.value).await?;
+        check(store.wait_for_copy(&mut mirror, revision).await?, job.size)?;
         Ok(mirror)
     };
-    time_rounds(job, async || Ok(()), open).await
+    time_rounds(job, async |_| Ok(()), open).await
 }
 
 async fn time_limited_list(store: &impl Store, job: &Job) -> Result<Timing> {
@@ -258,7 +279,7 @@ async fn time_txn_gets(store: &impl Store, job: &Job) -> Result<Timing> {
 async fn time_delete_prefix(store: &impl Store, job: &Job) -> Result<Timing> {
     let keys = job.scratch_keys();
     let delete = async || check(store.delete_prefix(&job.scratch).await?, job.size);
-    time_rounds(job, async || fill(store, job, &keys).await, delete).await
+    time_rounds(job, async |_| fill(store, job, &keys).await, delete).await
 }
 
 async fn time_lease(store: &impl Store, job: &Job) -> Result<Timing> {
@@ -267,7 +288,9 @@ async fn time_lease(store: &impl Store, job: &Job) -> Result<Timing> {
         store.put_keys(&job.scratch_keys(), &job.value, Some(lease)).await?;
         store.revoke(lease).await
     };
-    by_one_client(job, use_lease).await
+    let timing = by_one_client(job, use_lease).await?;
+    check(store.count(&job.scratch).await?, 0)?;
+    Ok(timing)
 }
 
 async fn time_renewals(store: &impl Store, job: &Job) -> Result<Timing> {
@@ -293,7 +316,7 @@ async fn time_contenders<S: Store>(store: &S, job: &Job) -> Result<Timing> {
 async fn time_new_watches(store: &impl Store, job: &Job) -> Result<Timing> {
     let keys = job.scratch_keys();
     store.watch_keys(&keys[..1]).await?;
-    time_rounds(job, async || Ok(()), async || store.watch_keys(&keys).await).await
+    time_rounds(job, async |_| Ok(()), async || store.watch_keys(&keys).await).await
 }
 
 async fn time_watch_event<S: Store>(store: &S, job: &Job) -> Result<Timing> {
@@ -307,11 +330,15 @@ async fn time_watch_event<S: Store>(store: &S, job: &Job) -> Result<Timing> {
 }
 
 async fn time_watch_backlog(store: &impl Store, job: &Job) -> Result<Timing> {
-    let revisions = fill(store, job, &job.scratch_keys()).await?;
-    let catch_up = async || {
-        let mut watches = store.watch_prefix(&job.scratch, revisions[0]).await?;
+    let catch_up = async || -> Result<_> {
+        let mut watches = store.watch_prefix(&job.sample, job.sample_revision).await?;
         job.check_records(store.receive(&mut watches, job.size).await?)?;
         Ok(watches)
     };
-    time_rounds(job, async || Ok(()), catch_up).await
+    let pause = async |round: usize| {
+        tokio::time::sleep(job.pauses[round % job.pauses.len()]).await;
+        Ok(())
+    };
+    catch_up().await?;
+    time_rounds(job, pause, catch_up).await
 }
