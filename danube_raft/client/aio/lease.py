@@ -82,8 +82,6 @@ The store may be closed right afterwards.
 """
 LOCK_LONG_POLL_MS = 20_000
 """How long a single lock request waits before the next request is sent."""
-KEY_WATCH_DELAY_MS = 50
-"""A holder starts to watch its key this late. Most locks are released sooner, and so need no read and no watch."""
 HOLDER_LOOKUP_TIMEOUT_MS = 1_000
 """How long a lock that has timed out waits for the holder's key, which its error names."""
 
@@ -682,7 +680,6 @@ class AsyncLock(AsyncLease):
 
     async def _watch_key(self) -> None:
         """Mark the lock as lost when its key is deleted, or detached from its lease."""
-        await asyncio.sleep(KEY_WATCH_DELAY_MS / 1_000)
         while True:
             # `_keep_alive` detects unreachable nodes, so errors are ignored here.
             with suppress(DanubeRaftError):

@@ -25,8 +25,6 @@ const DEFAULT_TTL: Duration = Duration::from_secs(30);
 const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(2);
 /// How long one lock request blocks on the node before the client sends another.
 const MAX_LONG_POLL_TIME: Duration = Duration::from_secs(20);
-/// A holder starts to watch its key this late. Most locks are released sooner, and so need no read and no watch.
-const KEY_WATCH_DELAY: Duration = Duration::from_millis(50);
 /// How long a request that has timed out waits for the holder's key, which its error names.
 const HOLDER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -320,7 +318,6 @@ async fn watch_lock_key(key: Arc<LockKey>, fencing_token: u64, has_own_lease: bo
     const REASON: &str = "the lock key was deleted or modified";
     let (lease, path) = (&key.lease, key.path());
     let key_loss = async {
-        sleep(KEY_WATCH_DELAY).await;
         // Errors are retried. Detecting an outage is left to the lease.
         while !matches!(
             wait_for_key_loss(&lease.client, &path, fencing_token, lease.lease_id.id).await,

@@ -1,9 +1,8 @@
-"""The client sends no request that a result does not need."""
+"""A transaction is ordered among the client's writes, even if it only reads."""
 
 import pytest
 
 from danube_raft import Key, when
-from danube_raft.client.aio import lease
 from danube_raft.client.core.call import Call
 
 KEY = Key("/a")
@@ -34,11 +33,3 @@ def requests(client, monkeypatch):
 def test_transaction_without_writes_keeps_its_place_among_the_writes(client, requests):
     assert client.txn(when(KEY.exists()).then(KEY.get())).held
     assert [op for op, _ in requests] == ["txn"]
-
-
-@pytest.mark.parametrize("open_store", ["threads"], indirect=True)
-def test_lock_that_is_held_briefly_reads_nothing(client, requests, monkeypatch):
-    monkeypatch.setattr(lease, "KEY_WATCH_DELAY_MS", 600_000)
-    with client.lock("/lock"):
-        client.put("/a", 2)
-    assert [op for op, _ in requests] == ["lease_grant", "lock", "put", "lease_revoke"]
