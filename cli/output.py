@@ -126,9 +126,13 @@ def print_line(text: str) -> None:
 
 
 def print_lines(lines: Iterable[str]) -> None:
-    """Print lines, and flush them after the last one."""
-    for text in lines:
-        sys.stdout.write(text + "\n")
+    """Print lines, and flush them after the last one, so that no line follows the message of an error."""
+    try:
+        for text in lines:
+            sys.stdout.write(text + "\n")
+    except DanubeRaftError:
+        sys.stdout.flush()
+        raise
     sys.stdout.flush()
 
 

@@ -1,6 +1,7 @@
 """The shortcuts in the work for each record give the results of the plain code."""
 
 import base64
+import io
 import json
 import random
 import sys
@@ -8,10 +9,12 @@ import sys
 import pytest
 
 from danube_raft import MetadataStore, Record
+from danube_raft.errors import Compacted
 from danube_raft.wire.byte_key import has_prefix, key_bytes, to_key
 from danube_raft_cli import output
 from danube_raft_cli.copying import cluster
 from danube_raft_cli.copying.dump_format import ExportedKey, format_dump
+from danube_raft_cli.output import print_lines
 
 KEY_PARTS = (b"/", b"a", "é".encode(), b"\xc3", b"\xff", b'"')
 
@@ -71,3 +74,15 @@ def test_import_finds_the_same_keys_by_list_and_by_gets(live_node, monkeypatch, 
         store.put_many((key, key) for key in stored_keys)
         versions = cluster.RestoreScope(store, b"", exact=False).current_versions_of(wanted_keys)
         assert [version[:2] for version in versions] == [(key, key) for key in wanted_keys if key in stored_keys]
+
+
+def test_lines_before_an_error_are_flushed(monkeypatch):
+    def lines():
+        yield "first"
+        raise Compacted
+
+    written = io.BytesIO()
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(written))
+    with pytest.raises(Compacted):
+        print_lines(lines())
+    assert written.getvalue() == b"first\n"
