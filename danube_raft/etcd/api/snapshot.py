@@ -62,8 +62,8 @@ RESPONSE_CHUNK_BYTES: Final = 32 << 10
 """As in etcd."""
 MAX_BATCH_BYTES: Final = 8 * RESPONSE_CHUNK_BYTES
 """How much is read from the child and sent before waiting for the client."""
-MAX_THREAD_EXPORT_BYTES: Final = 1 << 20
-"""The largest file that the port converts itself. It holds the whole result in memory."""
+MAX_THREAD_EXPORT_BYTES: Final = 256 << 10
+"""The largest file that the port converts itself. With tiny records, that costs about as much as Python's start."""
 POLL_INTERVAL_S: Final = 0.05
 STALLED_CLIENT_TIMEOUT_S: Final = 60
 """How long a client may leave a batch of responses unread."""
