@@ -33,7 +33,7 @@ def test_members_lists_the_version_of_each_node_or_unknown(run_fake, node, monke
         for node_id, each in enumerate((node.endpoint, "127.0.0.1:1"), 3)
     ]
     monkeypatch.setattr(node, "_members", lambda: (rows, True))
-    monkeypatch.setattr(node, "_status", lambda: ({"node_id": 3, "role": "leader", "version": "7.8.9"},))
+    monkeypatch.setattr(node, "_status", lambda *_: ({"node_id": 3, "role": "leader", "version": "7.8.9"},))
     assert [row["version"] for row in run_fake("members", "-o", "json").json] == ["7.8.9", None]
     assert [row.split()[-1] for row in run_fake("members").out.splitlines()] == ["VERSION", "7.8.9", "unknown"]
     assert [row.split()[-1] for row in run_fake("node", "status").out.splitlines()] == ["VERSION", "7.8.9"]

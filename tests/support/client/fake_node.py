@@ -393,7 +393,7 @@ class FakeNode:
         rows = [(key, self.records[key][1], self.records[key][4]) for key in keys]
         return rows, next_token, revision or self.revision
 
-    def _status(self, _brief):
+    def _status(self, _brief=False):
         return (
             {
                 "node_id": NODE_ID,

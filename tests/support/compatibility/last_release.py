@@ -33,8 +33,9 @@ TEST_REWRITES = {
     r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n",
     r'"lock", "election"}': '"lock", "election", "with_options"}',
     r'Election: {"campaign"}': 'Election: {"campaign", "observe"}',
+    r"def _status\(self\)": "def _status(self, *_)",
 }
-"""Patterns and replacements for the release's tests, which forbid new public names and non-blocking methods."""
+"""Patterns and replacements for the release's tests, which forbid new names, arguments and non-blocking methods."""
 EXCEPTIONS = {
     ("0.12.0", "python"): {
         **{
