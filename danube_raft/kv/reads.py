@@ -36,7 +36,6 @@ from danube_raft.wire.byte_key import AnyKey, key_bytes, key_size, next_key, to_
 from danube_raft.wire.client import Request, parse_operation, replace_operation
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import Operation, ResultT
-from danube_raft.wire.protobuf_records import RANGE_RECORDS_FIELD, encode_in_chunks
 from danube_raft.wire.records import KEY, MOD_REVISION, VALUE, VERSION
 from danube_raft.wire.transactions import ReadTxnOp, count_branch_items
 
@@ -303,9 +302,7 @@ def _range(history: History, op: key_ops.RangeOp, page_limits: PageLimits) -> Re
     if op.total and (op.token is not None or page.token is not None):
         total, work_units = count_keys_at(history, query.span, page.revision, page_limits.max_count_keys)
         page = page._replace(keys_visited=page.keys_visited + work_units)
-    records = () if op.as_protobuf else page.records
-    chunks = list(encode_in_chunks(RANGE_RECORDS_FIELD, page.records)) if op.as_protobuf else ()
-    result = key_ops.RangePageResult(records, page.token, page.revision, page.count, total, chunks)
+    result = key_ops.RangePageResult(page.records, page.token, page.revision, page.count, total)
     return _to_read_outcome(page, op, result)
 
 

@@ -221,10 +221,9 @@ class RangePageResult(NamedTuple):
     revision: int
     key_count: int
     total: int | None = None
-    chunks: Sequence[bytes] = ()
 
 
-class RangeOp(Operation[RangePageResult], name="range", kind=READ, added_arguments=4):
+class RangeOp(Operation[RangePageResult], name="range", kind=READ, added_arguments=3):
     """Read a page of the keys that have `prefix` and are in [start, end).
 
     Result: records, continue token or nil, revision of the page, number of keys in the page; with `total`, also the
@@ -244,16 +243,12 @@ class RangeOp(Operation[RangePageResult], name="range", kind=READ, added_argumen
     watchable: BoolArg = False
     max_bytes: OptionalPositiveArg = None
     """Return no result fields unless all records, up to `limit`, fit in one page of this size."""
-    as_protobuf: BoolArg = False
-    """For the etcd port: leave `records` empty, and append them as the chunks of `protobuf_records.py`."""
 
     def required_permissions(self) -> RequiredPermissions:
         return permissions.for_range(permissions.READ, start=self.start or "", end=self.end, prefix=self.prefix)
 
     def result_to_wire(self, result: RangePageResult) -> WireArray:
-        if self.as_protobuf:
-            return tuple(result)
-        return result[:-1] if self.total else result[:-2]
+        return tuple(result) if self.total else result[:-1]
 
 
 EMPTY_RANGE_READ = RangeOp(start="", end="")

@@ -210,7 +210,7 @@ def has_filters(request: Any) -> bool:
 
 
 def _first_page_op(request: Any, revision: int | None, max_bytes: int | None = None) -> RangeOp:
-    """The node applies the limit, and encodes the records, only if the port neither sorts nor filters."""
+    """The node applies the limit only if the port neither sorts nor filters."""
     start, end = key_range(request)
     visits_all_keys = request.sort_target or request.count_only or has_filters(request)
     return RangeOp(
@@ -224,7 +224,6 @@ def _first_page_op(request: Any, revision: int | None, max_bytes: int | None = N
         total=True,
         watchable=request.revision > 0,
         max_bytes=max_bytes,
-        as_protobuf=not visits_all_keys,
     )
 
 
@@ -253,14 +252,12 @@ def _collect_pages(request: Any, range_op: RangeOp, reply: WireReply, held_bytes
 
     while True:
         records = [each for each in page.records if _passes_filters(request, each)] if is_filtered else page.records
-        if range_op.as_protobuf:
-            response.add_chunks(page.chunks)
-        elif sorter is None:
+        if sorter is None:
             response.add_records(records[: limit - match_count])
         else:
             sorter.add(records)
         key_count += page.key_count
-        match_count += page.key_count if range_op.as_protobuf else len(records)
+        match_count += len(records)
         if page.token is None or (sorter is None and match_count >= needed_match_count):
             break
 

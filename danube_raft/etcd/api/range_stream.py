@@ -20,7 +20,7 @@ from danube_raft.etcd.api.flow import large_read_queue
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.flow.large_read_queue import SHORT_READ, LargeRead, LargeResult, WaitForMemory
 from danube_raft.etcd.api.procedure import NodeRequest, Procedure
-from danube_raft.etcd.api.records import EtcdError, check_key, key_range
+from danube_raft.etcd.api.records import EtcdError, check_key, fill_key_value, key_range
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.etcd.grpc.exchange import ignore
 from danube_raft.wire.client import REPLY_RESULT, STALE
@@ -113,14 +113,13 @@ class RangeStream:
                 token=self._page_token,
                 revision=request.revision,
                 keys_only=request.keys_only,
-                as_protobuf=True,
             )
             yield WaitForMemory(SHORT_READ)
             page = range_op.read_result((yield NodeRequest(range_op, STALE))[REPLY_RESULT:])
             self._page_token = page.token
-            self._sent_record_count += page.key_count
-            for chunk in page.chunks:
-                range_response.MergeFromString(chunk)
+            self._sent_record_count += len(page.records)
+            for record in page.records:
+                fill_key_value(range_response.kvs.add(), record)
 
         if self._page_token is None or self._sent_record_count == total_records:
             range_response.header.CopyFrom(header_and_count.header)

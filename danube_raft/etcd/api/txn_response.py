@@ -8,9 +8,9 @@ from typing import Any, Final
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.records import fill_key_value
+from danube_raft.etcd.files.protobuf_records import CHUNK_BYTES
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.key_operations import DeleteOp
-from danube_raft.wire.protobuf_records import CHUNK_BYTES
 from danube_raft.wire.records import KEY, VALUE, WireRecord
 from danube_raft.wire.transactions import (
     STEP_NAME,

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from danube_raft.errors import Corrupt
-from danube_raft.wire.protobuf_records import WIRE_TYPE_BYTES, WIRE_TYPE_VARINT, encode_varint
+from danube_raft.etcd.files.protobuf_records import WIRE_TYPE_BYTES, WIRE_TYPE_VARINT, encode_varint
 
 _LOW_64_BITS: Final = 2**64 - 1
 FIELD_BYTES: Final = (0, *(1 + -(-bits // 7) for bits in range(1, 65)))

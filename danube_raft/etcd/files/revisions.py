@@ -20,12 +20,12 @@ from typing import Final
 from danube_raft.errors import Corrupt
 from danube_raft.etcd.files import protobuf
 from danube_raft.etcd.files.buckets import REVISION_SEPARATOR, REVISION_STRUCT, TOMBSTONE_SUFFIX, pack_revision
+from danube_raft.etcd.files.protobuf_records import encode_record
 from danube_raft.kv.history import History
 from danube_raft.kv.record import Record, tombstone
 from danube_raft.wire.arguments import RESERVED_PREFIXES
 from danube_raft.wire.byte_key import AnyKey, key_bytes, quote_name, to_key
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_REQUEST_BYTES
-from danube_raft.wire.protobuf_records import encode_record
 from danube_raft.wire.records import CREATED_AT_MS, KEY, MOD_REVISION, VALUE, VERSION
 
 MAX_VALUE_BYTES: Final = MAX_REQUEST_BYTES

@@ -10,10 +10,10 @@ from google.protobuf import json_format
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.gateway import JsonCall
+from danube_raft.etcd.files.protobuf_records import CHUNK_BYTES
 from danube_raft.etcd.grpc.call import GrpcCall
 from danube_raft.etcd.grpc.exchange import MAX_PART_BYTES, UNKNOWN_CALLER, ignore
 from danube_raft.etcd.grpc.http1 import Http1
-from danube_raft.wire.protobuf_records import CHUNK_BYTES
 from tests.etcd.api.event_loop import next_iteration
 from tests.support.etcd.http2_client import Client
 

@@ -20,6 +20,8 @@ from danube_raft.etcd.api.flow.large_read_queue import LONG_READ
 from danube_raft.etcd.api.records import translate_error
 from danube_raft.etcd.api.txn import txn as serve_txn
 from danube_raft.etcd.api.unary import serve_unary
+from danube_raft.etcd.files import protobuf_records
+from danube_raft.etcd.files.protobuf_records import CHUNK_BYTES
 from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.call import GrpcCall, Status
 from danube_raft.etcd.grpc.frames import ErrorCode
@@ -27,8 +29,6 @@ from danube_raft.kv import transaction
 from danube_raft.kv.record import DELETE_RESERVE_BYTES_PER_KEY
 from danube_raft.node.memory_budget import MAX_RESERVE_BYTES
 from danube_raft.node.system.memory import MemoryLimit
-from danube_raft.wire import protobuf_records
-from danube_raft.wire.protobuf_records import CHUNK_BYTES
 from tests.etcd.api.event_loop import next_iteration
 from tests.etcd.api.stepped_link import SteppedLink
 from tests.support.etcd.http2_client import REQUEST

@@ -16,7 +16,6 @@ from danube_raft.errors import NoLeader, Overloaded, Unauthenticated, Uncertain
 from danube_raft.etcd.api import front, health
 from danube_raft.etcd.grpc.exchange import Caller
 from danube_raft.node.handler import Credentials, pack_caller
-from danube_raft.wire.protobuf_records import RANGE_RECORDS_FIELD, encode_in_chunks
 from tests.etcd.api.fake_link import FakeLink, FakeNodeCall, error_reply, record, reply, send_replies
 from tests.etcd.api.gateway import fetch, post_json, reported_leader
 from tests.support.etcd.http2_client import REQUEST, Client
@@ -322,7 +321,7 @@ async def test_range_stream_reads_next_page_only_after_sending(cancels):
     call = FakeNodeCall("/etcdserverpb.KV/RangeStream")
     call.client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
     call.send(key=b"a", range_end=b"b", end=True)
-    page = reply((), b"token", 1, 1, 3, tuple(encode_in_chunks(RANGE_RECORDS_FIELD, [record("a", 1)])))
+    page = reply((record("a", 1),), b"token", 1, 1, 3)
     send_replies(call, page, page)
     assert len(call.link.requests) == 2
     if cancels:

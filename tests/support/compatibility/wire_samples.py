@@ -106,7 +106,7 @@ REQUESTS: dict[str, tuple[tuple[Any, ...], tuple[Any, ...]]] = {
     "reject": ((128, False), (128, False)),
     "get": (("/a",), ("/a", None, False, None)),
     "read_txn": (((), (("get", "/a"),)), ((), (("get", "/a"),), (), None)),
-    "range": (("/a", 10), ("/a", 10, None, None, False, False, False, None, None, False, False, None, False)),
+    "range": (("/a", 10), ("/a", 10, None, None, False, False, False, None, None, False, False, None)),
     "get_children": (("/",), ("/", None, None, None)),
     "get_bulk": (("/a", 10), ("/a", 10, None, None)),
     "watch": ((("/a", "/b"), 2), (("/a", "/b"), 2, 1_048_576, False, False, True, True, False)),

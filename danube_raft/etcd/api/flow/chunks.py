@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from functools import cached_property
 from typing import Any
 
-from danube_raft.wire.protobuf_records import CHUNK_BYTES, LENGTH_HEADS, encode_in_chunks
+from danube_raft.etcd.files.protobuf_records import CHUNK_BYTES, LENGTH_HEADS, encode_in_chunks
 from danube_raft.wire.records import WireRecord
 
 
@@ -21,22 +21,18 @@ class ChunkedMessage:
     An item is either one element of the field, or a serialized message of the summary's type that has only that field.
     """
 
-    def __init__(self, summary: Any, field_name: str = "", items: Iterable[bytes | ChunkedMessage] = ()) -> None:
+    def __init__(self, summary: Any, field_name: str = "", items: Iterable[ChunkedMessage] = ()) -> None:
         self.summary = summary
         self.field_name = field_name
         self.items: deque[bytes | ChunkedMessage] = deque(items)
         self.record_bytes = 0
-        """The size of what the methods `add_…` have added."""
+        """The size of what `add_records` and `add_element` have added."""
         self._taken_bytes = 0
         self._current_item: bytes | ChunkedMessage = b""
 
     def add_records(self, records: Iterable[WireRecord]) -> None:
         """Append records to a field of KeyValue messages."""
-        self.add_chunks(encode_in_chunks(self._field_number, records))
-
-    def add_chunks(self, chunks: Iterable[bytes]) -> None:
-        """Append serialized messages that have only the field."""
-        for chunk in chunks:
+        for chunk in encode_in_chunks(self._field_number, records):
             self.items.append(chunk)
             self.record_bytes += len(chunk)
 

@@ -70,8 +70,7 @@ def _check_permission(share: ListShare, outcome: ListOutcome, consistency: str) 
 
     The round trip also keeps a burst of identical lists from being served in one event-loop iteration.
     """
-    one_key = share.operation._replace(limit=1, keys_only=True, total=False, as_protobuf=False)
-    yield from _read_again(one_key, consistency, outcome.reply)
+    yield from _read_again(share.operation._replace(limit=1, keys_only=True, total=False), consistency, outcome.reply)
 
 
 def wait_before_write(steps: Iterable[Operation[Any]]) -> Reading[None]:

@@ -17,15 +17,15 @@ from weakref import WeakValueDictionary
 
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.files.protobuf import decode_varint
-from danube_raft.kv.events import event_bytes, event_revision
-from danube_raft.wire.client import DELETE_EVENT
-from danube_raft.wire.protobuf_records import (
+from danube_raft.etcd.files.protobuf_records import (
     LENGTH_HEADS,
     WIRE_TYPE_VARINT,
     encode_record,
     encode_tombstone,
     encode_varint,
 )
+from danube_raft.kv.events import event_bytes, event_revision
+from danube_raft.wire.client import DELETE_EVENT
 from danube_raft.wire.records import EVENT_PREVIOUS, EVENT_RECORD, KEY, MOD_REVISION, WireEvent
 
 T = TypeVar("T")

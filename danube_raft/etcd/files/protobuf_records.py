@@ -1,7 +1,7 @@
 """Records in the form of etcd's protobuf message KeyValue.
 
-The kv-server encodes the pages of the etcd port's lists itself, so that no record is packed, unpacked and visited
-again. Joining bytes is as fast as filling messages, and spares that process the protobuf package.
+Lists, events and files join them from bytes, which is faster than filling messages, and needs no optional package. The
+kv-server could encode a page without packing it, but long lists would then delay all its other clients.
 
 A field that is zero or empty is omitted, as the protobuf library does. The store keeps a negative lease ID as its two's
 complement, which is also its form as a varint.
@@ -18,8 +18,6 @@ from danube_raft.wire.records import KEY, MOD_REVISION, WireRecord
 
 CHUNK_BYTES = 32 << 10
 """A chunk ends with the message that reaches this size. Such buffers are reused by the allocator."""
-RANGE_RECORDS_FIELD: Final = 2
-"""The number of the field `kvs` in etcd's RangeResponse."""
 WIRE_TYPE_VARINT: Final = 0
 WIRE_TYPE_BYTES: Final = 2
 _MAX_REMEMBERED_NUMBERS: Final = 2_048

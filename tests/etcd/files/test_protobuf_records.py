@@ -7,10 +7,10 @@ import pytest
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.records import fill_key_value
 from danube_raft.etcd.api.watches.encoding import encode_events, encode_watch_id
-from danube_raft.wire import protobuf_records
+from danube_raft.etcd.files import protobuf_records
+from danube_raft.etcd.files.protobuf_records import CHUNK_BYTES, encode_in_chunks
 from danube_raft.wire.byte_key import ByteKey, key_bytes
 from danube_raft.wire.client import DELETE_EVENT, PUT_EVENT
-from danube_raft.wire.protobuf_records import CHUNK_BYTES, RANGE_RECORDS_FIELD, encode_in_chunks
 from danube_raft.wire.records import KEY, MOD_REVISION
 
 # Each is the smallest or the largest number of a varint's length.
@@ -37,7 +37,7 @@ def test_chunks_equal_the_message_of_the_library(seed, monkeypatch):
     for record in records:
         fill_key_value(expected.kvs.add(), record)
 
-    chunks = list(encode_in_chunks(RANGE_RECORDS_FIELD, records))
+    chunks = list(encode_in_chunks(messages.RangeResponse.KVS_FIELD_NUMBER, records))
     assert b"".join(chunks) == expected.SerializeToString()
     assert len(chunks) > 1
     for chunk in chunks:
@@ -74,4 +74,4 @@ def test_watch_id_equals_the_message_of_the_library(watch_id):
 
 
 def test_no_records_give_no_chunk():
-    assert not list(encode_in_chunks(RANGE_RECORDS_FIELD, []))
+    assert not list(encode_in_chunks(messages.RangeResponse.KVS_FIELD_NUMBER, []))
