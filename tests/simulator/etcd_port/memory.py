@@ -26,6 +26,7 @@ class Memory:
         self.peak_bytes = 0
         self.socket_buffers = []
         self.files = {}
+        self.port_link = None
         if limit_bytes:
             tracemalloc.start()
             exit_stack.callback(tracemalloc.stop)
@@ -37,6 +38,10 @@ class Memory:
     def record_usage(self):
         if self.limit_bytes:
             self.peak_bytes = max(self.peak_bytes, self._convert_to_used_bytes(tracemalloc.get_traced_memory()[0]))
+
+    def read_transit_bytes(self):
+        """The responses that the port holds. A real node measures that process, which holds more."""
+        return self.port_link.large_reads.total_bytes if self.port_link else 0
 
     def read_limit(self):
         if not self.limit_bytes:

@@ -108,9 +108,8 @@ class Node:
         snapshot_io = SnapshotIo(MemorySnapshots(directory, IDENTITY.cluster_id), IDENTITY.cluster_id)
         files = SnapshotFiles(MemorySnapshots(directory, IDENTITY.cluster_id), Counter())
         cpus = {name: Cpu(schedule, memory.record_usage) for name in (LOG, CONSENSUS, KV)}
-        self._kv_server = KvServer(
-            boot, Counter(), files, stopwatch=cpus[KV].now_ns, host=Host(memory_limit=memory.read_limit)
-        )
+        host = Host(memory_limit=memory.read_limit, transit_memory_bytes=memory.read_transit_bytes)
+        self._kv_server = KvServer(boot, Counter(), files, stopwatch=cpus[KV].now_ns, host=host)
         handlers = {
             LOG: LogWriter(boot, log, MemoryMark(), snapshot_io, cpus[LOG].now_ns),
             CONSENSUS: Consensus(boot, rng, lambda: WALL_CLOCK_ORIGIN_MS + schedule.now // MS, Counter()),

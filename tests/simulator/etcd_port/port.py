@@ -118,7 +118,9 @@ class Port:
     async def _run(self, boot):
         supervisor_edge = SimpleNamespace(send=lambda _messages: None)
         selector = SimpleNamespace(call_at_iteration_end=self.loop.call_at_iteration_end)
-        await process._EtcdProcess(boot, supervisor_edge, selector).run()
+        etcd_process = process._EtcdProcess(boot, supervisor_edge, selector)
+        self._memory.port_link = etcd_process._node_link
+        await etcd_process.run()
 
     def _stop(self):
         for task in asyncio.all_tasks(self.loop):
