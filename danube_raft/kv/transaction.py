@@ -429,7 +429,8 @@ class TxnDraft:
     @GetStep.handler(_handlers)
     def _get(self, step: GetStep) -> key_ops.GetResult:
         record = self._current_record(step.key)
-        return new_tuple(key_ops.GetResult, (record and self._prepare_record_for_result(record),))
+        visible_record = None if record is None else self._prepare_record_for_result(record)
+        return new_tuple(key_ops.GetResult, (visible_record,))
 
     @RangeStep.handler(_handlers)
     def _range(self, step: RangeStep) -> RangeStepResult:

@@ -410,8 +410,11 @@ def _check_step(arg_name: str, step: Any, depth: int) -> Any:
     canonical_step = step
     for position, name, validator, default in _list_step_checks(arg_name, declaration, argument_count):
         value = step[position]
-        if value is not default and (canonical_value := validator(name, value)) is not None:
-            canonical_step = canonical_step[:position] + (canonical_value,) + canonical_step[position + 1 :]  # noqa: RUF005 -- faster than unpacking
+        if value is default:
+            continue
+        canonical_value = validator(name, value)
+        if canonical_value is not None:
+            canonical_step = (*canonical_step[:position], canonical_value, *canonical_step[position + 1 :])
     return None if canonical_step is step else canonical_step
 
 

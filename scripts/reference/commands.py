@@ -60,7 +60,9 @@ def _render_command(context: Any, shared_options: dict[tuple[str, ...], str]) ->
     yield f"{'#' * min(2 + path.count(' '), 4)} {path}"
     yield render_code(" ".join([path, *command.collect_usage_pieces(context)]))
     yield from _render_paragraphs(command.help or "")
-    rows, shared_names, timeouts = [], [], []
+    rows = []
+    shared_names = []
+    timeouts = []
     for parameter in command.params:
         if record := parameter.get_help_record(context):
             if shared_options.get(tuple(parameter.opts), ...) == parameter.help:

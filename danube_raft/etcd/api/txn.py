@@ -150,7 +150,7 @@ def _run_transaction(request: Any, max_txn_ops: int) -> Procedure:
 
 
 def _is_serializable(request: Any) -> bool:
-    """etcd serves a transaction without operations as a serializable read. Here it is not: it may check a lock."""
+    """Whether all operations are serializable reads. Conditions alone need a quorum: they may check a lock."""
     has_operations = bool(request.success or request.failure)
     return has_operations and all(each.request_range.serializable for each in chain(request.success, request.failure))
 
@@ -337,4 +337,5 @@ def _translate_compare(compare: Any) -> WireCondition:
 
 def _is_plain_get(request: Any) -> bool:
     """Whether a range reads one key, with no option but its consistency. The node serves that much faster as a get."""
-    return len(request.ListFields()) == 1 + request.serializable and 0 < len(request.key) <= MAX_KEY_BYTES
+    expected_field_count = 2 if request.serializable else 1
+    return len(request.ListFields()) == expected_field_count and 0 < len(request.key) <= MAX_KEY_BYTES
