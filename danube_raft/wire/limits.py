@@ -15,6 +15,8 @@ from __future__ import annotations
 
 MAX_INTEGER = 2**53
 """Every language represents integers up to this exactly. Revisions, counters and generated IDs never exceed it."""
+FIRST_MONITORING_REQUEST_ID = MAX_INTEGER - 2**36
+"""A request with this ID or a higher one is no load for `usage` and `diagnostics`, unless it writes data."""
 
 MAX_LEASE_ID = 2**64 - 1
 """The highest lease ID. etcd's clients choose signed 64-bit IDs, and the store holds them as unsigned numbers."""

@@ -62,7 +62,11 @@ class ClientSession:
     """
 
     def __init__(
-        self, client_id: int | None = None, rng: random.Random | None = None, revisions: RevisionTracker | None = None
+        self,
+        client_id: int | None = None,
+        rng: random.Random | None = None,
+        revisions: RevisionTracker | None = None,
+        first_request_id: int = 1,
     ) -> None:
         self.revisions = RevisionTracker() if revisions is None else revisions
         self.random = random.SystemRandom() if rng is None else rng
@@ -70,7 +74,8 @@ class ClientSession:
         self.client_id = self.random.randrange(1, limits.MAX_INTEGER) if client_id is None else client_id
         self.low_water = 1
         """The lowest serial in flight; if there is none, the next serial."""
-        self.next_request_id = itertools.count(1).__next__
+        self.first_request_id = first_request_id
+        self.next_request_id = itertools.count(first_request_id).__next__
         """Returns a number that no other attempt of this session has."""
         self._next_serial = 1
         self._in_flight_serials: dict[int, Claim | None] = {}

@@ -111,7 +111,9 @@ class BackgroundThread:
         self._pool.endpoints = pool.endpoints
         self._pool.callback_gate = pool.callback_gate
         self._pool.channel.keyring = pool.keyring
-        self._pool.session = ClientSession(revisions=pool.session.revisions)
+        self._pool.session = ClientSession(
+            revisions=pool.session.revisions, first_request_id=pool.session.first_request_id
+        )
 
         self.owner = pool.owner
         self._pending_jobs: set[_BackgroundJob[Any]] = set()

@@ -55,7 +55,7 @@ from danube_raft.node.kv_server.clients.dropped_replies import DroppedReplies
 from danube_raft.node.kv_server.clients.intake import MIN_LARGE_BODY_BYTES, Intake
 from danube_raft.node.kv_server.clients.request_log import RequestLog
 from danube_raft.node.kv_server.clients.requests import ClientRequest
-from danube_raft.node.kv_server.clients.usage import LARGE_MESSAGE_BYTES, MONITORING_OPERATIONS
+from danube_raft.node.kv_server.clients.usage import LARGE_MESSAGE_BYTES, is_monitoring
 from danube_raft.node.kv_server.cluster.digests import DigestService
 from danube_raft.node.kv_server.cluster.etcd_url import EtcdUrlAnnouncer
 from danube_raft.node.kv_server.cluster.leadership import LeadershipService
@@ -149,8 +149,6 @@ class KvServer(Handler):
         routes = build_routes(replica, self._services)
         self._request_handlers = {route.operation: route.handler for route in routes}
         assert len(self._request_handlers) == len(routes), "an operation has only one route"
-        for op in MONITORING_OPERATIONS:
-            self._request_handlers[op] = self._status_service.exclude_from_samples(self._request_handlers[op])
         self.reads.query_handlers = {route.operation: route.query for route in routes if route.query is not None}
         self._message_handlers = self._collect_message_handlers()
 
@@ -377,7 +375,9 @@ class KvServer(Handler):
             except DanubeRaftError as error:
                 self._reject_unparsed_request(message, key, raw_request, size, error)
             else:
-                if usage_collector is not None:
+                if is_monitoring(fields):
+                    replica.monitoring_requests += 1
+                elif usage_collector is not None:
                     sample_weight = next(usage_collector.request_weights)
                     if sample_weight or size >= LARGE_MESSAGE_BYTES:
                         usage_collector.count_request((envelope, key, socket_fd, fields), size, sample_weight)

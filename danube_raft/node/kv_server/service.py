@@ -128,6 +128,8 @@ class Replica:
         self.slow_log = SlowRequestLog(config)
         self.applied_bytes = 0
         """Bytes of the log that were applied since the process started."""
+        self.monitoring_requests = 0
+        """Those of `requests` that do not count as load."""
         self.iteration_requests = 0
         """The number of requests that have arrived in this event-loop iteration."""
         self.apply_ms = 0

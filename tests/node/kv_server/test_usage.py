@@ -11,7 +11,7 @@ from danube_raft.node.handler import CLIENTS, INTERNAL_IDENTITY_PREFIX, SUPERUSE
 from danube_raft.node.kv_server.clients import usage
 from danube_raft.node.kv_server.reports.usage_service import USAGE_IDLE_TIMEOUT_MS
 from danube_raft.wire.client import pack_request
-from danube_raft.wire.limits import BACKUP_LEASE_ID
+from danube_raft.wire.limits import BACKUP_LEASE_ID, FIRST_MONITORING_REQUEST_ID
 from tests.support.stepped.authenticated_kv import ADMIN, AuthenticatedKv
 from tests.support.stepped.stepped_node import SteppedNode
 from tests.support.suite.paused_collector import paused_collector
@@ -85,6 +85,14 @@ def test_polling_is_neither_load_nor_part_of_the_request_rate(node):
     assert read_usage(node)["clients"] == ()
     node.call("get", "/a")
     assert count_sampled_requests() == count_before + 1
+
+
+def test_monitoring_request_id_hides_reads_but_not_writes(node):
+    node._next_request = FIRST_MONITORING_REQUEST_ID
+    for request in (("get", "/a/1"), ("watch", "/b/"), ("lease_list",), ("put", "/c/1", b"1")):
+        node.send(*request)
+    node.settle()
+    assert table_rows(read_usage(node), "prefixes", "requests", "writes", "watches") == {"/c/": (1, 1, 0)}
 
 
 def test_long_poll_is_counted_on_response_and_not_ranked_slow(node):

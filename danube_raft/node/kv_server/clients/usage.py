@@ -22,10 +22,11 @@ from typing import Any, Final
 from danube_raft.node.handler import Envelope
 from danube_raft.node.sender import THIS_NODE, Sender
 from danube_raft.wire.byte_key import leading_segments
-from danube_raft.wire.client import OP, Request, parse_operation
+from danube_raft.wire.client import OP, REQUEST_ID, Request, parse_operation
 from danube_raft.wire.declarations import WATCH, WRITE, Operation
 from danube_raft.wire.key_operations import AdvanceCounterOp, AllocateIdOp, RangeOp
 from danube_raft.wire.lease_operations import LockOp
+from danube_raft.wire.limits import FIRST_MONITORING_REQUEST_ID
 from danube_raft.wire.operations import LONG_POLL_OPERATIONS, OPERATIONS
 from danube_raft.wire.status import ClientIdentity, NodeUsage, UsageCounts
 from danube_raft.wire.transactions import ReadTxnOp, TxnOp, parse_step
@@ -68,14 +69,20 @@ _BLOCKING_OPERATIONS: Final = (
     LONG_POLL_OPERATIONS | {"lock"} | {op for op, declaration in OPERATIONS.items() if declaration.kind == WATCH}
 )
 """Operations that block by design, and are not ranked among the slowest requests."""
-MONITORING_OPERATIONS: Final = frozenset(
+_MONITORING_OPERATIONS: Final = frozenset(
     ("status", "diagnostics", "usage", "members", "etcd_members", "member_report", "member_history", "whoami")
 )
-"""What `doctor`, `top` and the web UI poll. These requests do not count as load."""
 
 Row = list[int]
 RequestOrigin = tuple[Envelope, str, int, Request]
 """A request with its source: the envelope, the sender's public key, the file descriptor, and the request's fields."""
+
+
+def is_monitoring(request: Request) -> bool:
+    """Whether the request is a poll of `doctor`, `top` or the web UI, which does not count as load."""
+    if request[REQUEST_ID] >= FIRST_MONITORING_REQUEST_ID:
+        return not OPERATIONS[request[OP]].writes_data
+    return request[OP] in _MONITORING_OPERATIONS
 
 
 def sample_weights(random: Random) -> Iterator[int]:
@@ -209,11 +216,9 @@ class Usage:
         self.response_weights = sample_weights(self._random)
 
     def count_request(self, origin: RequestOrigin, size: int, sample_weight: int) -> None:
-        """Count a request of `size` bytes that is sampled with this weight, or is large."""
+        """Count a request of `size` bytes that is sampled with this weight, or is large. It must not be monitoring."""
         envelope, key, socket_fd, request = origin
         op = request[OP]
-        if op in MONITORING_OPERATIONS:
-            return
         if size >= LARGE_MESSAGE_BYTES:
             sample_weight = 1
         sender = self._identify_sender(envelope, key, socket_fd)
@@ -251,9 +256,9 @@ class Usage:
     ) -> None:
         """Count a response of `size` bytes that is sampled with this weight, is large, or is an error."""
         envelope, key, socket_fd, request = origin
-        op = request[OP]
-        if op in MONITORING_OPERATIONS:
+        if is_monitoring(request):
             return
+        op = request[OP]
         if is_error or size >= LARGE_MESSAGE_BYTES:
             sample_weight = 1
         sender = self._identify_sender(envelope, key, socket_fd)
@@ -307,6 +312,8 @@ class Usage:
                 _add_row(merged_window.prefixes.setdefault(prefix, [0] * COLUMN_COUNT), row)
 
         for envelope, key, socket_fd, request in watches:
+            if is_monitoring(request):
+                continue
             merged_window.client_row(self._identify_sender(envelope, key, socket_fd))[WATCHES_COLUMN] += 1
             merged_window.prefix_row(request_key(request))[WATCHES_COLUMN] += 1
 

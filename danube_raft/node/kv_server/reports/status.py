@@ -82,7 +82,6 @@ class StatusService(Service):
         self._activity_samples = Samples()
         self._totals_at_last_sample = (0, 0)
         """Request and error totals at the last sample."""
-        self._monitoring_request_count = 0
         self.messages = {StatusReply: self._on_status_reply}
         self._replica = replica
         self._pid = pid
@@ -106,19 +105,10 @@ class StatusService(Service):
         self._replica.send(*self._unsent_requests.values())
         self._unsent_requests.clear()
 
-    def exclude_from_samples(self, serve: Callable[[ClientRequest, int], None]) -> Callable[[ClientRequest, int], None]:
-        """Wrap the handler of a monitoring operation. Other requests thus pay nothing for the distinction."""
-
-        def count_and_serve(request: ClientRequest, now: int) -> None:
-            self._monitoring_request_count += 1
-            serve(request, now)
-
-        return count_and_serve
-
     def record_sample(self, write_latencies: Histogram, now: int) -> None:
         """Record the activity since the last sample, if a new sample is due."""
         if self._activity_samples.is_due(now):
-            totals = self._replica.requests - self._monitoring_request_count, self._replica.replies.errors.total()
+            totals = self._replica.requests - self._replica.monitoring_requests, self._replica.replies.errors.total()
             increases = map(operator.sub, totals, self._totals_at_last_sample)
             self._activity_samples.add(now, *increases, *write_latencies.summarize_recent())
             self._totals_at_last_sample = totals
