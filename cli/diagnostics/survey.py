@@ -119,6 +119,11 @@ class SurveyedNode:
         return self.diagnostics.get("sync_waits_ms", 0) > FSYNC_STALL_MS and self.condition.can_vote
 
     @property
+    def has_admin_status(self) -> bool:
+        """Whether the node has treated this client as an admin, as only admins receive the counters."""
+        return "counters" in self.status
+
+    @property
     def is_leader(self) -> bool:
         return self.status.get("role") == "leader"
 
@@ -525,8 +530,7 @@ class Surveyor:
         return None
 
     def _fetch_diagnostics(self, node: SurveyedNode) -> None:
-        # Only admins receive the counters.
-        if self._wants_diagnostics and "counters" in node.status:
+        if self._wants_diagnostics and node.has_admin_status:
             _check_version(node)
             started_at = time.monotonic()
             with suppress(DanubeRaftError):

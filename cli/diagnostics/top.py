@@ -85,9 +85,8 @@ def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn =
 
     def query_usage(node: SurveyedNode) -> NodeUsage | DanubeRaftError:
         try:
-            if node.status and "counters" not in node.status:
-                # Only admins receive the counters. The web UI polls, and each rejected request would count as an error
-                # on the node.
+            if node.status and not node.has_admin_status:
+                # The web UI polls, and each rejected request would count as an error on the node.
                 return PermissionDenied("cannot read the load: this requires the access key of an admin")
             if not node.status:
                 return Unauthenticated(node.error) if node.has_rejected_key else NoConnection(node.error)

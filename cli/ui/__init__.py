@@ -1,8 +1,8 @@
 """`danube-raft ui`: the web UI, which this command serves to a browser on the same host.
 
     server.py    the loopback HTTP server and its access control
-    api.py       the JSON API, with fields.py, staleness.py, search.py, changes.py, versions.py and leases.py. Its
-                 operations on whole folders are in folder_delete.py and dump_file.py, with bulk_write.py
+    api.py       the JSON API, with caller.py, fields.py, staleness.py, search.py, changes.py, versions.py and
+                 leases.py. Its operations on whole folders are in folder_delete.py and dump_file.py, with bulk_write.py
     page.html    the markup; page.css is its stylesheet
     page.js      the entry point of the scripts, which are ES modules without a build step
 

@@ -1,8 +1,18 @@
 // The Load and Locks views.
 
-import {$, h, paragraph, refreshChildren, setChildren, span, table} from "./dom.js";
-import {errorMessage, formatBytes, formatCount, formatDuration, formatTimestamp, preview} from "./format.js";
+import {$, h, paragraph, setChildren, span, table} from "./dom.js";
+import {
+  formatBytes,
+  formatCount,
+  formatDuration,
+  formatTimestamp,
+  plural,
+  preview,
+  renderInlineCode,
+} from "./format.js";
 import {keepCurrent} from "./freshness.js";
+import {errorMessage, limitNote} from "./messages.js";
+import {refreshChildren} from "./patch.js";
 import {hex, keyLink, keysHref, leaseLink, parentFolder} from "./route.js";
 
 const MAX_ROWS = 20;
@@ -14,27 +24,42 @@ export function showLoad(sort = "requests") {
   const showError = error =>
     setChildren(
       $("usage"),
-      error.kind === "PermissionDenied"
-        ? paragraph("faint", "Only admins can view load statistics.")
-        : errorMessage(error),
+      error.kind === "PermissionDenied" ? limitNote("Only admins can view load statistics.") : errorMessage(error),
     );
   const load = async read => {
     const statistics = await read("load", {sort});
-    return () => renderLoad(statistics);
+    return () => renderLoad(statistics, sort);
   };
-  keepCurrent($("usage"), load, {showError, loadMs: 8000});
+  return keepCurrent($("usage"), load, {showError, loadMs: 8000});
 }
 
-function renderLoad(load) {
-  const address = row => [
-    span(
-      "data",
-      (row.host.includes(":") ? `[${row.host}]` : row.host || "(closed)") + (row.port ? `:${row.port}` : ""),
-    ),
-    row.connections > 1 && span("faint", ` and ${row.connections - 1} more`),
-    row.is_etcd && span("faint", " (etcd)"),
-    row.user && [" ", h("b", {}, row.user)],
-  ];
+function describeClient({host, user, is_etcd}, port) {
+  const address = (host.includes(":") ? `[${host}]` : host || "(closed)") + (port ? `:${port}` : "");
+  return [span("data", address), is_etcd && span("faint", " (etcd)"), user && [" ", h("b", {}, user)]];
+}
+
+// The port helps to find a process. It is only the busiest connection by the sorted column.
+function describeConnections(row, sort) {
+  if (!row.connections) return "sum of all its connections";
+  if (row.connections === 1) return `1 connection, from port ${row.port}`;
+  const sum = `sum of ${plural(row.connections, "connection")}`;
+  const isColumnZero = (row[`${sort}_per_s`] ?? row[sort]) === 0;
+  return isColumnZero ? sum : `${sum}; most ${sort} from port ${row.port}`;
+}
+
+function loadCard(title, columns, rows) {
+  const hint = `The top ${MAX_ROWS} of ${rows.length} rows. \`danube-raft top --limit ${rows.length}\` lists all.`;
+  return h(
+    "div",
+    {class: "card"},
+    h("h2", {}, title),
+    table(columns, rows.slice(0, MAX_ROWS), "No requests."),
+    rows.length > MAX_ROWS && paragraph("faint", renderInlineCode(hint)),
+  );
+}
+
+function renderLoad(load, sort) {
+  const clientGroup = row => [describeClient(row), h("div", {class: "faint"}, describeConnections(row, sort))];
   const rateColumns = [
     ["Requests/s", "number", row => formatCount(row.requests_per_s)],
     ["Writes/s", "number", row => formatCount(row.writes_per_s)],
@@ -47,25 +72,23 @@ function renderLoad(load) {
     row.prefix.startsWith("(")
       ? span("faint", row.prefix)
       : h("a", {class: "data", href: keysHref(hex(row.prefix))}, row.prefix);
-  const card = (title, columns, rows) =>
-    h("div", {class: "card"}, h("h2", {}, title), table(columns, rows.slice(0, MAX_ROWS), "No requests."));
   $("window").textContent =
     (load.window_ms < 1000 ? "Collecting data…" : `Load over the last ${formatDuration(load.window_ms)}`) +
     (load.missing.length ? `; no data from ${load.missing.join(", ")}` : "");
   refreshChildren(
     $("usage"),
-    card("By client", [["Client and user", "wide", address], ...rateColumns], load.clients),
-    card("By prefix", [["Prefix", "wide", prefix], ...rateColumns], load.prefixes),
-    card(
+    loadCard("By host and user", [["Host and user", "wide", clientGroup], ...rateColumns], load.clients),
+    loadCard("By prefix", [["Prefix", "wide", prefix], ...rateColumns], load.prefixes),
+    loadCard(
       "Slowest requests",
       [
         ["Duration", "short bare", row => formatDuration(row.took_ms)],
         ["Operation", "bare", row => row.op],
         ["Key", "wide", row => span("data", row.key)],
-        ["Client", "", address],
+        ["Client", "", row => describeClient(row, row.port)],
         ["Node", "", row => span("data", row.node)],
       ],
-      load.slowest.slice(0, 10),
+      load.slowest,
     ),
   );
 }
@@ -101,12 +124,13 @@ const INCOMPLETE_TEXT = "This list may be incomplete, because the store has too 
 
 export function showLocks() {
   setChildren($("held"), paragraph("faint", "Loading…"));
-  keepCurrent($("held"), async read => {
-    const {locks, is_all} = await read("locks");
+  return keepCurrent($("held"), async read => {
+    const {locks, is_all, is_limited} = await read("locks");
     return () =>
       refreshChildren(
         $("held"),
-        table(LOCK_COLUMNS, locks, "No locks are held."),
+        is_limited && limitNote("It omits the locks whose keys you may not read."),
+        table(LOCK_COLUMNS, locks, is_limited ? "You can see no held locks." : "No locks are held."),
         !is_all && paragraph("warning", INCOMPLETE_TEXT),
       );
   });

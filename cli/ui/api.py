@@ -2,6 +2,7 @@
 
 - Node and cluster IDs are strings, because JavaScript would round them. `fields.py` encodes keys and values.
 - The cost of listing a folder does not grow with the store: folders are paginated, and counted without scanning keys.
+- `is_limited` in a response means that the access key may hide a part of the result.
 """
 
 from __future__ import annotations
@@ -10,28 +11,26 @@ import base64
 import threading
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import typer
 
 from danube_raft.client.core import operation
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.record import LockInfo, sort_lock_queue
+from danube_raft.client.sync.monitoring import open_monitoring_client, selected_cluster_id
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Key, when
 from danube_raft.client.value import RAW
-from danube_raft.errors import DanubeRaftError, InvalidArgument, PermissionDenied
-from danube_raft.kv.permissions import EffectivePermissions
+from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseNotFound, PermissionDenied
 from danube_raft.node.condition import FULL_DISK, LOW_SPACE
 from danube_raft.wire import permissions
-from danube_raft.wire.arguments import WRITE_ACCESS
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
 from danube_raft.wire.client import SESSION
 from danube_raft.wire.status import CLIENT_CONNECTIONS
 
 from ..copying.dump_format import Dump
-from ..copying.dump_import import parse_permissions
-from ..diagnostics.checks import LEVELS, CheckResult, run_checks
+from ..diagnostics.checks import LEVELS, PROBLEM, CheckResult, run_checks
 from ..diagnostics.election_log import merge_election_events
 from ..diagnostics.survey import Survey, SurveyedNode, Surveyor
 from ..diagnostics.top import SortColumn, collect_load
@@ -39,6 +38,7 @@ from ..json_text import is_json
 from ..options import parse_duration_ms
 from ..output import format_key
 from . import dump_file, folder_delete
+from .caller import Caller, load_caller
 from .changes import list_changes
 from .fields import Query, key_field, key_json, parse_number, record_json
 from .leases import list_leases
@@ -52,6 +52,7 @@ PAGE_ENTRIES = 100
 """The number of entries on one page of a folder listing."""
 CLUSTER_WIDE_CHECKS = ("majority", "digests", "alarms", "space")
 """Checks whose findings affect all clients, worst first. They precede other findings of the same level."""
+MAX_LISTED_ELECTIONS = 10
 MAX_LOCK_QUEUES = 50
 """The most locks whose waiters are read for one response."""
 MAX_QUEUE_KEYS = 1_000
@@ -60,7 +61,7 @@ MAX_LISTED_WAITERS = 10
 """The most waiters that are named for one lock."""
 MAX_PREVIEW_BYTES = 2_000
 """The length at which a value in a list is truncated."""
-_KEY_EXISTS_MESSAGE = "this key already exists"
+_KEY_EXISTS_MESSAGE = "this key already exists, so nothing was written"
 _KEY_GONE_MESSAGE = "this key no longer exists, so nothing was written"
 
 
@@ -87,6 +88,15 @@ def _severity_sort_key(result: CheckResult) -> tuple[int, int]:
     return LEVELS.index(result.level), rank
 
 
+def _check_same_cluster(selected_id: int, surveyed_id: int) -> list[CheckResult]:
+    """Report that another cluster has taken the endpoints. The other checks would call it healthy."""
+    if not selected_id or not surveyed_id or selected_id == surveyed_id:
+        return []
+    text = f"this is another cluster: the web UI uses cluster {selected_id}, but found cluster {surveyed_id}"
+    step = "check that the nodes have their data directories. To use the new cluster, restart `danube-raft ui`"
+    return [CheckResult("clusters", PROBLEM, text, step)]
+
+
 def _node_json(node: SurveyedNode) -> dict[str, Any]:
     status = node.status
     member = node.member
@@ -110,14 +120,6 @@ def _node_json(node: SurveyedNode) -> dict[str, Any]:
     }
 
 
-class _Caller(NamedTuple):
-    """The user whose access key the web UI uses."""
-
-    identity: dict[str, Any]
-    """The result of `whoami`."""
-    permissions: EffectivePermissions
-
-
 class UiApi:
     """The API handlers, backed by a store opened with `raw=True`. All are thread-safe and may raise store errors."""
 
@@ -129,6 +131,7 @@ class UiApi:
             "preview_delete": self.preview_delete, "changes": self.changes,
         }  # fmt: skip
         self.write_handlers: dict[str, Callable[[Query], Any]] = {
+            "check_revision": self.check_revision,
             "put": self.put,
             "delete": self.delete,
             "restore": self.restore,
@@ -139,9 +142,11 @@ class UiApi:
             "import": self.import_file,
         }
         self._store = store
+        self._monitor = open_monitoring_client(store)
+        """For the reads that the browser repeats. What the user asks for once, such as a search, counts as load."""
         self._endpoints = endpoints
-        self._staleness = StalenessProbe(store)
-        self._surveyor = Surveyor(store, endpoints, keyring=keyring)
+        self._staleness = StalenessProbe(self._monitor)
+        self._surveyor = Surveyor(self._monitor, endpoints, keyring=keyring)
         self._survey_lock = threading.Lock()
         self._cached_survey: Survey | None = None
         self._surveyed_at = 0.0
@@ -156,52 +161,28 @@ class UiApi:
                     self._staleness.note_leader(started_at)
             return self._cached_survey
 
-    def _load_caller(self) -> _Caller:
-        identity = self._store.whoami()
-        return _Caller(identity, parse_permissions(identity))
-
-    def _granted_paths(self, prefix: bytes) -> list[bytes] | None:
-        """Return the readable key prefixes below `prefix`, or None if the user may read all of it."""
-        identity, user_permissions = self._load_caller()
-        if user_permissions.find_missing(permissions.read_prefix(to_key(prefix))) is None:
-            return None
-
-        granted_paths = (*identity["read"], *identity["write"])
-        paths = {path.removesuffix("*").encode() for path in granted_paths}
-        paths |= {path.encode() + b"/" for path in granted_paths if not path.endswith(("*", "/"))}
-        grants = (grant for role in (user_permissions.roles or {}).values() for grant in role)
-        paths |= {grant.key for grant in grants if grant.access != WRITE_ACCESS}
-        return sorted(path for path in paths if path.startswith(prefix))
-
-    def _readable_prefixes(self, prefix: bytes) -> list[Any]:
-        paths = self._granted_paths(prefix)
-        if paths is None:
-            return [to_key(prefix)]
-        user_permissions = self._load_caller().permissions
-        readable_prefixes = [
-            path for path in paths if user_permissions.find_missing(permissions.read_prefix(to_key(path))) is None
-        ]
-        return [
-            to_key(path)
-            for path in readable_prefixes
-            if not any(path.startswith(other_path) for other_path in readable_prefixes if other_path != path)
-        ]
-
     # ---------------------------------------------------------------- the cluster
 
     def cluster(self, _: Query) -> dict[str, Any]:
         """The check results, the nodes with their recent samples, and the latest elections."""
         survey = self._recent_survey()
-        cluster_ids = (node.status["cluster_id"] for node in survey.nodes if node.status.get("cluster_id"))
+        # This read also selects the client's cluster, or follows a recovery of it.
+        is_available = bool(survey.leader_name) and self._staleness.can_read()
+        cluster_id = next(filter(None, (node.status.get("cluster_id") for node in survey.nodes)), 0)
+        checks = [
+            *_check_same_cluster(selected_cluster_id(self._store), cluster_id),
+            *sorted(run_checks(survey), key=_severity_sort_key),
+        ]
+        elections = merge_election_events(survey)
         return {
-            "cluster_id": str(next(cluster_ids, "")),
+            "cluster_id": str(cluster_id or ""),
             "endpoints": self._endpoints,
-            "checks": [result._asdict() for result in sorted(run_checks(survey), key=_severity_sort_key)],
+            "is_available": is_available,
+            "is_limited": any(not node.has_admin_status for node in survey.responding_nodes),
+            "checks": [result._asdict() for result in checks],
             "nodes": [_node_json(node) for node in survey.nodes],
-            "elections": [
-                {"age_ms": line.age_ms, "node": line.node, "term": line.term, "event": line.event, "text": line.text}
-                for line in merge_election_events(survey)[:10]
-            ],
+            "elections": [event._asdict() for event in elections[:MAX_LISTED_ELECTIONS]],
+            "election_count": len(elections) if survey.nodes_with_diagnostics else None,
         }
 
     def whoami(self, _: Query) -> dict[str, Any]:
@@ -209,19 +190,20 @@ class UiApi:
 
         The name is empty for the cluster's admin and without access keys.
         """
-        identity = self._store.whoami()
+        identity = self._monitor.whoami()
         return {"user": identity["user"], "roles": list(identity.get("roles", ()))}
 
     def load(self, query: Query) -> Mapping[str, object]:
         """The load statistics that `danube-raft top` shows."""
         sort_column = next((column for column in SortColumn if column == query.get("sort")), SortColumn.REQUESTS)
-        return collect_load(self._store, self._recent_survey(10 * MAX_SURVEY_AGE_S), sort_column)
+        return collect_load(self._monitor, self._recent_survey(10 * MAX_SURVEY_AGE_S), sort_column)
 
     def locks(self, _: Query) -> dict[str, Any]:
         """All locks that the user may see."""
         staleness = self._staleness.measure()
-        requests = [operation.lock_list(RAW, prefix) for prefix in self._readable_prefixes(b"")]
-        pages = [self._store._send(request, SESSION) for request in requests]  # noqa: SLF001 -- `lock_list` takes no level
+        caller = load_caller(self._monitor)
+        requests = [operation.lock_list(RAW, prefix) for prefix in caller.readable_prefixes(b"")]
+        pages = [self._monitor._send(request, SESSION) for request in requests]  # noqa: SLF001 -- `lock_list` takes no level
         held_locks = [lock for page, _ in pages for lock in page]
         contended_locks = [lock for lock in held_locks if lock.waiting][:MAX_LOCK_QUEUES]
         waiters = {lock.name: self._waiters(lock) for lock in contended_locks}
@@ -235,11 +217,16 @@ class UiApi:
             }
             for lock in held_locks
         ]
-        return {"locks": locks, "is_all": all(is_complete for _, is_complete in pages), "staleness": staleness}
+        return {
+            "locks": locks,
+            "is_all": all(is_complete for _, is_complete in pages),
+            "is_limited": not caller.can_read_all(b""),
+            "staleness": staleness,
+        }
 
     def _waiters(self, lock: LockInfo) -> list[dict[str, Any]]:
         """The first waiters of a lock, in queue order."""
-        records = self._store.get_prefix(f"{lock.name}/", limit=MAX_QUEUE_KEYS, consistency=SESSION)
+        records = self._monitor.get_prefix(f"{lock.name}/", limit=MAX_QUEUE_KEYS, consistency=SESSION)
         queue = sort_lock_queue(lock.name, records)
         waiters = [record for record in queue if record.key != lock.holder.key]
         return [record_json(record, MAX_PREVIEW_BYTES // 10) for record in waiters[:MAX_LISTED_WAITERS]]
@@ -249,19 +236,9 @@ class UiApi:
         # Reads of leases go through the Raft log, so their own error would speak of a write.
         if staleness := self._staleness.measure():
             raise DanubeRaftError(staleness["cause"])
-        return list_leases(self._store, query)
+        return {**list_leases(self._monitor, query), "is_limited": not load_caller(self._monitor).permissions.admin}
 
     # ---------------------------------------------------------------- whole folders
-
-    def _folder_permissions(self, prefix: bytes) -> dict[str, Any]:
-        """Which writes the user may start from this folder, and the size limit of an import."""
-        find_missing = self._load_caller().permissions.find_missing
-        write_prefix = permissions.RequiredPermission(permissions.WRITE, to_key(prefix), is_prefix=True)
-        return {
-            "may_delete": prefix.endswith(b"/") and find_missing((write_prefix,)) is None,
-            "may_import": find_missing(permissions.ANY_WRITER) is None,
-            "max_file_bytes": dump_file.MAX_FILE_BYTES,
-        }
 
     def preview_delete(self, query: Query) -> dict[str, Any]:
         """What deleting the keys below `prefix` would do, and the revision to confirm."""
@@ -306,13 +283,13 @@ class UiApi:
         """The next page of keys and folders below `prefix`, from `start`. Folder names end with a slash."""
         prefix = key_field(query, "prefix")
         staleness = self._staleness.measure()
-        paths = self._granted_paths(prefix)
-        folder_fields = {"prefix": key_json(prefix), "staleness": staleness, **self._folder_permissions(prefix)}
-        if paths is not None:
-            readable_prefixes = set(map(key_bytes, self._readable_prefixes(prefix)))
+        caller = load_caller(self._monitor)
+        folder_fields = {"prefix": key_json(prefix), "staleness": staleness, **_folder_permissions(caller, prefix)}
+        if not caller.can_read_all(prefix):
+            readable_prefixes = set(map(key_bytes, caller.readable_prefixes(prefix)))
             entries = [
                 {**key_json(path), "keys": self._count_keys(path) if path in readable_prefixes else None}
-                for path in paths
+                for path in caller.granted_paths(prefix)
             ]
             return {**folder_fields, "entries": entries, "next": None, "keys": None}
 
@@ -329,11 +306,11 @@ class UiApi:
         }
 
     def _count_keys(self, prefix: bytes) -> int:
-        return self._store.count(to_key(prefix), consistency=SESSION)
+        return self._monitor.count(to_key(prefix), consistency=SESSION)
 
     def _read_entries(self, prefix: bytes, start_key: bytes, limit: int) -> tuple[list[dict[str, Any]], bytes | None]:
         """Group the next keys into entries. Also returns the key to continue from, or None at the end."""
-        records = self._store.range(
+        records = self._monitor.range(
             to_key(start_key), prefix_end(to_key(prefix)), limit=limit + 1, keys_only=True, consistency=SESSION
         )
         entries: dict[bytes, int | None] = {}
@@ -365,48 +342,70 @@ class UiApi:
         """
         key = to_key(key_field(query, "key"))
         staleness = self._staleness.measure()
-        record = self._store.get(key, consistency=SESSION)
+        record = self._monitor.get(key, consistency=SESSION)
+        caller = load_caller(self._monitor)
         write_key = permissions.RequiredPermission(permissions.WRITE, key)
         response: dict[str, Any] = {
             "key": key_json(key),
-            "may_write": self._load_caller().permissions.find_missing((write_key,)) is None,
+            "may_write": caller.permissions.find_missing((write_key,)) is None,
             "record": None if record is None else record_json(record, None),
             "staleness": staleness,
         }
         if record is not None and record.lease and staleness is None:
-            response |= self._read_lease_fields(record.lease, query.get("denied_lease"))
+            response |= self._read_lease_fields(caller, record.lease, query.get("denied_lease"))
         return response
 
-    def _read_lease_fields(self, lease_id: int, denied_lease: str | None) -> dict[str, Any]:
+    def _read_lease_fields(self, caller: Caller, lease_id: int, denied_lease: str | None) -> dict[str, Any]:
         if str(lease_id) == denied_lease:
-            return {}
+            return {"denied_lease": denied_lease}
         try:
-            lease = self._store.lease_time_to_live(lease_id)
-        except PermissionDenied:
-            return {"denied_lease": str(lease_id)}
+            lease = self._monitor.lease_time_to_live(lease_id)
+        except (PermissionDenied, LeaseNotFound):
+            # The lease of another user appears not to exist.
+            return {} if caller.permissions.admin else {"denied_lease": str(lease_id)}
         except DanubeRaftError:
-            # The lease or the leader has gone since the key was read.
+            # The leader has gone since the key was read.
             return {}
         return {"lease": {"ttl_ms": lease.ttl_ms, "left_ms": lease.left_ms, "keys": lease.keys}}
 
     def search(self, query: Query) -> dict[str, Any]:
         """The next keys below `prefix` whose name or value contains `text`."""
         staleness = self._staleness.measure()
-        return {**search_page(self._store, self._load_caller().permissions, query), "staleness": staleness}
+        caller = load_caller(self._store)
+        return {
+            **search_page(self._store, caller.permissions, query),
+            "is_limited": not caller.can_read_all(key_field(query, "prefix")),
+            "staleness": staleness,
+        }
 
     def deleted(self, query: Query) -> dict[str, Any]:
         """The deleted keys below `prefix` whose name contains `text`."""
-        prefixes = self._readable_prefixes(key_field(query, "prefix"))
-        return deleted_keys(self._store, prefixes, query.get("text", ""))
+        prefix = key_field(query, "prefix")
+        caller = load_caller(self._store)
+        return {
+            **deleted_keys(self._store, caller.readable_prefixes(prefix), query.get("text", "")),
+            "is_limited": not caller.can_read_all(prefix),
+        }
 
     def history(self, query: Query) -> dict[str, Any]:
         """The retained versions and deletes of a key, newest first."""
-        return list_versions(self._store, to_key(key_field(query, "key")))
+        return list_versions(self._monitor, to_key(key_field(query, "key")))
 
     def version(self, query: Query) -> dict[str, Any]:
         """The whole record of a key at the revision `at`."""
         key = to_key(key_field(query, "key"))
-        return record_json(version_at(self._store, key, parse_number(query.get("at", ""))), None)
+        return record_json(version_at(self._monitor, key, parse_number(query.get("at", ""))), None)
+
+    def check_revision(self, fields: Query) -> dict[str, Any]:
+        """The state of a key before a write, which fails like that write unless the mod_revision equals `revision`."""
+        key = to_key(key_field(fields, "key"))
+        revision = parse_number(fields.get("revision", ""))
+        record = self._store.get(key)
+        if (0 if record is None else record.mod_revision) != revision:
+            raise self._describe_conflict(key, revision)
+        return (
+            {"version": 0} if record is None else {"version": record.version, "create_revision": record.create_revision}
+        )
 
     def put(self, fields: Query) -> dict[str, Any]:
         """Write a key if its mod_revision still equals `revision` (0: the key must not exist). The key keeps its lease.
@@ -475,8 +474,25 @@ class UiApi:
         """A page of the changes below `prefix`."""
         staleness = self._staleness.measure()
         prefix = key_field(query, "prefix")
-        prefixes = self._readable_prefixes(prefix) or [to_key(prefix)]
-        return {**list_changes(self._store, prefixes, query), "staleness": staleness}
+        caller = load_caller(self._monitor)
+        prefixes = caller.readable_prefixes(prefix) or [to_key(prefix)]
+        return {
+            **list_changes(self._monitor, prefixes, query),
+            "is_limited": not caller.can_read_all(prefix),
+            "are_authors_hidden": not caller.permissions.admin,
+            "staleness": staleness,
+        }
+
+
+def _folder_permissions(caller: Caller, prefix: bytes) -> dict[str, Any]:
+    """Which writes the user may start from this folder, and the size limit of an import."""
+    find_missing = caller.permissions.find_missing
+    write_prefix = permissions.RequiredPermission(permissions.WRITE, to_key(prefix), is_prefix=True)
+    return {
+        "may_delete": prefix.endswith(b"/") and find_missing((write_prefix,)) is None,
+        "may_import": find_missing(permissions.ANY_WRITER) is None,
+        "max_file_bytes": dump_file.MAX_FILE_BYTES,
+    }
 
 
 def _entries_json(entries: Mapping[bytes, int | None]) -> list[dict[str, Any]]:

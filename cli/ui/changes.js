@@ -1,8 +1,10 @@
 // The Changes view: the newest changes first, and older ones on request. The rows never have a gap.
 
-import {$, button, h, setChildren, span, table} from "./dom.js";
-import {errorMessage, formatCount, formatTimestamp, plural, preview, renderAuthor} from "./format.js";
+import {$, h, paragraph, setChildren, span, table} from "./dom.js";
+import {formatCount, formatTimestamp, plural, preview, renderAuthor} from "./format.js";
 import {keepCurrent, refresh} from "./freshness.js";
+import {describeHistoryStart, errorMessage, limitNote, UNREADABLE_KEYS_TEXT} from "./messages.js";
+import {refreshChildren} from "./patch.js";
 import {callApi} from "./request.js";
 import {keyLink, unhex} from "./route.js";
 
@@ -16,7 +18,7 @@ const COLUMNS = [
   ["Key", "wide", event => keyLink(event.key)],
   ["Value", "wide", event => event.kind === "put" && preview(event.value)],
 ];
-const changesTable = events => table(COLUMNS, events, "No retained changes.");
+const changesTable = events => table(COLUMNS, events, "No changes in the history.");
 const tableRows = events => changesTable(events).querySelectorAll("tbody tr");
 
 const isPaused = () => $("pause").ariaPressed === "true";
@@ -32,36 +34,40 @@ function oldestPosition(events) {
   return {revision: mod_revision, listed, unlisted: revision_changes - listed};
 }
 
-function showSummary(log) {
-  const {events, hasOlder} = log,
-    oldest = events.length > 0 && oldestPosition(events);
+function showSummary({events, hasOlder, historyStart}) {
+  const oldest = events.length > 0 && oldestPosition(events);
   const summary = `${hasOlder ? "The latest" : "All"} ${plural(events.length, "retained change")}.`;
   const rest = oldest.unlisted > 0 && ` Revision ${oldest.revision} has ${formatCount(oldest.unlisted)} more.`;
-  setChildren($("following"), oldest && [summary, rest]);
-  setChildren($("older"), oldest && hasOlder && [button("Show older changes", () => showOlder(log)), rest]);
+  refreshChildren($("following"), oldest && [summary, rest]);
+  refreshChildren($("older-note"), paragraph("faint", hasOlder ? rest : describeHistoryStart(historyStart)));
+  $("show-older").hidden = !oldest || !hasOlder;
+}
+
+function showLimits({is_limited, are_authors_hidden}) {
+  const limits = [is_limited && UNREADABLE_KEYS_TEXT, are_authors_hidden && "Only admins can view who made a change."];
+  refreshChildren($("changes-limit"), limits.some(Boolean) && limitNote(limits.filter(Boolean).join(" ")));
 }
 
 async function showOlder(log) {
   setPaused(true);
   const {events} = log,
     {revision, listed} = oldestPosition(events);
-  setChildren($("older"), span("faint", "Loading…"));
+  setChildren($("older-note"), paragraph("faint", "Loading…"));
   try {
     const page = await callApi("changes", {prefix_id: log.prefix, revision, skip: listed});
     if (log.events !== events || !log.table.isConnected) return;
-    Object.assign(log, {events: [...events, ...page.events], hasOlder: !page.is_complete});
+    log.events = [...events, ...page.events];
+    log.hasOlder = !page.is_complete;
+    log.historyStart = page.history_start;
     log.table.querySelector("tbody").append(...tableRows(page.events));
     showSummary(log);
-    $("older").querySelector("button")?.focus({preventScroll: true});
   } catch (error) {
-    if (!log.table.isConnected) return;
-    showSummary(log);
-    $("older").append(errorMessage(error));
+    if (log.table.isConnected) setChildren($("older-note"), errorMessage(error));
   }
 }
 
 // Builds only the new rows, because rebuilding all rows every second is too slow on a phone.
-function showNewer(log, {events, revision, is_complete}) {
+function showNewer(log, {events, revision, is_complete, history_start}) {
   const isContinued = is_complete && log.revision > 0;
   log.revision = revision;
   if (isContinued && !events.length) return;
@@ -73,29 +79,35 @@ function showNewer(log, {events, revision, is_complete}) {
     log.events = [...events, ...log.events].slice(0, MAX_ROWS);
   } else {
     Object.assign(log, {events, hasOlder: !is_complete, table: h("div", {}, changesTable(events))});
+    log.historyStart = history_start;
     setChildren($("events"), log.table);
   }
   showSummary(log);
 }
 
-// A keyboard user could not reach a link in a table that keeps moving.
+// Nobody could read a row, or reach its link, in a table that keeps moving.
 const findPause = () =>
   (isPaused() && "press Resume to continue") ||
-  ($("events").contains(document.activeElement) && "the table has the focus");
+  ($("events").contains(document.activeElement) && "the table has the focus") ||
+  ($("events").getBoundingClientRect().top < 0 && "you have scrolled down");
 
 export function showChanges(prefix) {
-  const log = {prefix, revision: 0, events: [], hasOlder: false, table: null};
+  const log = {prefix, revision: 0, events: [], hasOlder: false, historyStart: null, table: null};
   $("follow-prefix").value = unhex(prefix);
   setChildren($("following"), "Loading…");
   setChildren($("events"));
-  setChildren($("older"));
+  setChildren($("older-note"));
+  Object.assign($("show-older"), {hidden: true, onclick: () => showOlder(log)});
   setPaused(false);
   const load = async read => {
     const page = await read("changes", {prefix_id: prefix, after: log.revision});
-    return () => showNewer(log, page);
+    return () => {
+      showLimits(page);
+      showNewer(log, page);
+    };
   };
   const showError = error => setChildren($("following"), errorMessage(error));
-  keepCurrent($("events"), load, {intervalMs: 1000, showError, findPause});
+  return keepCurrent($("events"), load, {intervalMs: 1000, showError, findPause});
 }
 
 $("pause").onclick = () => {

@@ -19,6 +19,7 @@ from danube_raft.errors import Compacted
 from ..audit_records import audit_to_json, read_audit_records
 from ..key_history import compaction_revision, retained_changes
 from .fields import Query, parse_number, record_json
+from .versions import describe_history_start
 
 PAGE_EVENTS = 100
 MAX_PREVIEW_BYTES = 200
@@ -52,6 +53,7 @@ def list_changes(store: MetadataStore, prefixes: Sequence[str | bytes], query: Q
         ],
         "revision": revision,
         "is_complete": len(newest_events) <= page_end and (can_continue or not after),
+        "history_start": describe_history_start(store, compacted_revision),
     }
 
 

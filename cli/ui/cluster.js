@@ -1,9 +1,9 @@
-// The header, the banners and the Cluster view.
+// The Cluster view.
 
-import {$, h, refreshChildren, setChildren, span, svg, table} from "./dom.js";
-import {formatBytes, formatCount, formatDuration, plural, renderInlineCode} from "./format.js";
-import {keepCurrent} from "./freshness.js";
-import {callApi} from "./request.js";
+import {$, h, paragraph, setChildren, span, svg, table} from "./dom.js";
+import {formatBytes, formatCount, formatDuration, renderInlineCode} from "./format.js";
+import {limitNote} from "./messages.js";
+import {refreshChildren} from "./patch.js";
 import {currentRoute} from "./route.js";
 
 const SPAN_MS = 600000;
@@ -18,7 +18,7 @@ function plot(title, nodes, samples, metric, format) {
     top = [1, 2, 4, 6, 10].find(step => step * power >= highest) * power;
   const oldest = Math.max(0, ...series.flat().map(([age]) => age)),
     windowMs = [60000, 120000, 240000].find(ms => ms >= oldest) ?? SPAN_MS;
-  const container = h("div"),
+  const container = h("div", {class: "plot"}),
     legend = [];
   const draw = () => {
     const left = 46,
@@ -86,7 +86,21 @@ function showPlots(nodes) {
   plots.forEach(([, draw]) => draw());
 }
 
-function showCluster({checks, nodes, elections}) {
+function electionTable({elections, election_count, is_limited}) {
+  if (is_limited) return paragraph("faint", "Only admins can view leader changes.");
+  if (election_count === null) return paragraph("faint", "Unknown, because no node has reported its leader changes.");
+  const columns = [
+    ["When", "short bare", line => `${formatDuration(line.age_ms)} ago`],
+    ["Event", "wide", line => line.text],
+  ];
+  return [
+    table(columns, elections, "No leader changes recorded since the responding nodes started."),
+    election_count > elections.length && paragraph("faint", `The latest ${elections.length} of ${election_count}.`),
+  ];
+}
+
+function drawCluster(cluster) {
+  const {checks, nodes, is_limited} = cluster;
   const formatIfKnown = (metric, format) => (metric == null ? null : format(metric));
   const stateLabel = node =>
     !node.answers
@@ -133,19 +147,10 @@ function showCluster({checks, nodes, elections}) {
       nodes,
       "No nodes found.",
     ),
+    is_limited && limitNote("Only admins can view disks, connections, watches and plots, and run all health checks."),
   );
   showPlots(nodes);
-  refreshChildren(
-    $("elections"),
-    table(
-      [
-        ["When", "short bare", line => `${formatDuration(line.age_ms)} ago`],
-        ["Event", "wide", line => line.text],
-      ],
-      elections,
-      "No leader changes recorded.",
-    ),
-  );
+  refreshChildren($("elections"), electionTable(cluster));
   refreshChildren(
     $("checks"),
     table(
@@ -166,81 +171,14 @@ function showCluster({checks, nodes, elections}) {
   );
 }
 
-function showVerdict(level, text, findings) {
-  $("verdict").className = level;
-  if ($("verdict").textContent !== text) $("verdict").textContent = text;
-  document.title = level === "ok" ? "danube-raft" : `${text} · danube-raft`;
-  refreshChildren(
-    $("findings"),
-    findings.map(finding =>
-      h(
-        "li",
-        {class: finding.level},
-        h("div", {}, h("b", {class: finding.level}, `${finding.check}: `), renderInlineCode(finding.text)),
-        finding.step && h("div", {}, "→ ", renderInlineCode(finding.step)),
-      ),
-    ),
-  );
-}
-
-async function refreshUser() {
-  // The verdict already reports a cluster that does not respond.
-  const identity = await callApi("me").catch(() => null);
-  if (identity)
-    $("me").textContent =
-      (identity.user ? `user ${identity.user}` : "cluster admin") +
-      (identity.roles.length ? `, roles: ${identity.roles.join(", ")}` : "");
-}
-
-function showHeader(cluster) {
-  if (cluster.cluster_id || !$("cluster").textContent) {
-    const [first, ...others] = cluster.endpoints.split(",");
-    refreshChildren(
-      $("cluster"),
-      "cluster ",
-      span("data", cluster.cluster_id),
-      " at ",
-      span("data", first),
-      others.length > 0 && ` +${others.length}`,
-    );
-  }
-  const [problems, warnings] = ["problem", "warning"].map(level =>
-    cluster.checks.filter(check => check.level === level),
-  );
-  const verdict = problems.length
-    ? ["problem", plural(problems.length, "problem")]
-    : warnings.length
-      ? ["warning", plural(warnings.length, "warning")]
-      : ["ok", "healthy"];
-  showVerdict(...verdict, [...problems, ...warnings]);
-  const newest = cluster.nodes.filter(node => node.revision).sort((a, b) => b.revision - a.revision)[0];
-  $("totals").textContent = !newest
-    ? ""
-    : (newest.keys == null
-        ? ""
-        : `${plural(newest.keys, "key")} · ` +
-          `${formatBytes(newest.state_bytes)} of ${formatBytes(newest.quota_bytes)} · `) +
-      `revision ${formatCount(newest.revision)}`;
-}
-
 let shownCluster = null;
+
+// The plots need the width of the visible view.
 export function redrawCluster() {
-  if (shownCluster && currentRoute().view === "cluster") showCluster(shownCluster);
+  if (shownCluster && currentRoute().view === "cluster") drawCluster(shownCluster);
 }
 
-// The header follows the cluster in every view, and no selection pauses it.
-export function followCluster() {
-  const load = async read => {
-    refreshUser();
-    const cluster = await read("cluster");
-    showHeader(cluster);
-    return () => {
-      shownCluster = cluster;
-      redrawCluster();
-    };
-  };
-  const onOutdated = (text, isConnected) =>
-    showVerdict("problem", isConnected ? "out of date" : "no connection", [{level: "problem", check: "web UI", text}]);
-  // A survey waits for each node that does not respond.
-  keepCurrent($("view-cluster"), load, {loadMs: 10000, onOutdated, showError: () => {}});
+export function showCluster(cluster) {
+  shownCluster = cluster;
+  redrawCluster();
 }

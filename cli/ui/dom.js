@@ -23,18 +23,6 @@ export function setChildren(element, ...children) {
   build(element, {}, children);
 }
 
-// Like `setChildren`, for content that refreshes automatically. Equal content stays, and a link keeps the focus.
-export function refreshChildren(element, ...children) {
-  const updated = build(element.cloneNode(), {}, children);
-  if (updated.isEqualNode(element)) return;
-  const focusedHref = element.contains(document.activeElement) && document.activeElement.getAttribute("href");
-  element.replaceChildren(...updated.childNodes);
-  if (focusedHref)
-    [...element.querySelectorAll("a")]
-      .find(link => link.getAttribute("href") === focusedHref)
-      ?.focus({preventScroll: true});
-}
-
 // Each column is [heading, class, function that renders a row's cell].
 export function table(columns, rows, emptyText) {
   if (!rows.length) return paragraph("faint", emptyText);

@@ -5,7 +5,8 @@
 // its outcome.
 
 import {$, button, h, paragraph, setChildren, span, table} from "./dom.js";
-import {errorMessage, formatBytes, formatCount, plural, preview, renderInlineCode} from "./format.js";
+import {formatBytes, formatCount, plural, preview, renderInlineCode} from "./format.js";
+import {errorMessage} from "./messages.js";
 import {askForTtl} from "./record_notes.js";
 import {callApi} from "./request.js";
 import {unhex} from "./route.js";
@@ -19,11 +20,12 @@ const UNDO_STORAGE_PREFIX = `undo ${location.pathname} `;
 function addNotice() {
   const element = h("div", {class: "notice", tabindex: "-1"});
   const showNotice = (kind, content, action) => {
+    const takesFocus = !element.isConnected || element.contains(document.activeElement);
     // The result of an undo must appear even if the user has dismissed the notice while waiting.
     if (!element.isConnected) $("notices").prepend(element);
     element.className = `notice ${kind}`;
     setChildren(element, h("div", {}, content), action, button("Dismiss", dismiss));
-    element.focus();
+    if (takesFocus) element.focus();
   };
   const dismiss = () => {
     element.remove();

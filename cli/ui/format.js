@@ -1,6 +1,6 @@
 // Display formats for numbers, times, messages and values.
 
-import {h, paragraph, span} from "./dom.js";
+import {h, span} from "./dom.js";
 
 export const formatCount = number => number.toLocaleString("en", {maximumFractionDigits: number < 10 ? 1 : 0});
 export const plural = (number, noun) => `${formatCount(number)} ${noun}${number === 1 ? "" : "s"}`;
@@ -30,10 +30,12 @@ export function formatTimestamp(ms) {
   const offset = (offsetMs < 0 ? "-" : "+") + new Date(Math.abs(offsetMs)).toISOString().slice(11, 16);
   return new Date(ms + offsetMs).toISOString().replace("T", " ").replace("Z", offset);
 }
-// The user, host and cause of a change, as far as they are known and visible. A plain request needs no label.
+// The user, host and cause of a change. A plain request needs no label.
 export const renderAuthor = ({user, host, cause}) =>
   [
+    !cause && span("faint", "unknown"),
     cause && cause !== "request" && span("warning", `lease ${cause}`),
+    cause === "request" && user === null && span("faint", "hidden"),
     user && span("data", user),
     host && span("data faint", host),
   ]
@@ -41,7 +43,6 @@ export const renderAuthor = ({user, host, cause}) =>
     .flatMap((part, index) => (index ? [" ", part] : part));
 // Renders text between backticks as code.
 export const renderInlineCode = text => text.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
-export const errorMessage = error => paragraph("problem", renderInlineCode(error.message));
 export const preview = value => [
   value.encoding === "base64" && span("faint", "base64 "),
   span("data", value.text),

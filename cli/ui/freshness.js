@@ -3,8 +3,10 @@
 // A view is an element with a function `load(read)`, which reads with `read(name, query)` and returns a function that
 // shows the result. Data is as old as the request for it, so a request that hangs needs no timeout to be noticed.
 
-import {$, h, refreshChildren, setChildren} from "./dom.js";
-import {errorMessage, formatDuration, renderInlineCode} from "./format.js";
+import {$, h, setChildren} from "./dom.js";
+import {formatDuration, renderInlineCode} from "./format.js";
+import {errorMessage} from "./messages.js";
+import {refreshChildren} from "./patch.js";
 import {callApi, NO_RESPONSE_TEXT} from "./request.js";
 
 const TICK_MS = 500,
@@ -13,9 +15,20 @@ const TICK_MS = 500,
 // The nodes count each denied request as an error.
 const DENIED_INTERVAL_MS = 30000;
 
+// How long a pressed pointer may hold back updates, and how long its click may follow its release.
+const MAX_PRESS_MS = 5000,
+  CLICK_DELAY_MS = 100;
+
 const views = new Map();
 let isConnected = true,
-  tickTimer = null;
+  tickTimer = null,
+  clickEndsAt = 0;
+
+// New data can move the target of a click from under the pointer.
+const isClicking = () => Date.now() < clickEndsAt;
+addEventListener("pointerdown", () => (clickEndsAt = Date.now() + MAX_PRESS_MS));
+for (const type of ["pointerup", "pointercancel"])
+  addEventListener(type, () => (clickEndsAt = Date.now() + CLICK_DELAY_MS));
 
 // Replaces the view of `element`, and returns it. Options:
 //   intervalMs    the pause between two loads. With Infinity, only a failed load is repeated
@@ -63,6 +76,7 @@ async function update(view, isRequested) {
     const response = await callApi(name, query, {signal}),
       {cause, age_ms} = response.staleness ?? {};
     if (cause) [failure, readAt] = [cause, age_ms == null ? 0 : Math.min(readAt, Date.now() - age_ms)];
+    while (!isRequested && isClicking()) await new Promise(resolve => setTimeout(resolve, CLICK_DELAY_MS));
     return response;
   };
   try {
@@ -105,6 +119,7 @@ function findCause(view) {
 }
 
 function markViews() {
+  if (isClicking()) return;
   const marks = [];
   for (const view of views.values()) {
     const cause = findCause(view),

@@ -3,15 +3,16 @@
 import {hexRow, valueBytes} from "./binary.js";
 import {align} from "./diff.js";
 import {button, h, paragraph, setChildren, span} from "./dom.js";
-import {errorMessage, formatBytes, formatCount, formatTimestamp, plural, renderAuthor} from "./format.js";
+import {formatBytes, formatCount, formatTimestamp, plural, renderAuthor} from "./format.js";
 import {formatJson, isJson} from "./layout.js";
+import {describeHistoryStart, errorMessage, limitNote} from "./messages.js";
+import {keepFocus} from "./patch.js";
 import {callApi} from "./request.js";
 import {currentRoute, replaceRoute} from "./route.js";
 
 const CONTEXT_LINES = 3,
   CONTEXT_CHARACTERS = 120,
   ROWS_PER_STEP = 500;
-const TRUNCATION_NOTES = {limit: "Older versions are not listed.", compacted: "Older versions were compacted."};
 const DELETE_LABELS = {expiry: "lease expired", revocation: "lease revoked"};
 const EMPTY_VALUE = {text: "", encoding: "text"};
 
@@ -120,9 +121,9 @@ function diffView(before, after) {
 // `restore(version, revision, value)` is null for a user who may not write. `revision` is the newest change in the
 // list, or 0 for a delete.
 export async function historyView(key, restore) {
-  const {versions, ends} = await callApi("history", {key_id: key.id});
-  const truncationNote = TRUNCATION_NOTES[ends];
-  if (!versions.length) return paragraph("faint", truncationNote ?? "The history contains no changes to this key.");
+  const {versions, is_cut, history_start} = await callApi("history", {key_id: key.id});
+  const truncationNote = is_cut ? "Older versions are not listed." : describeHistoryStart(history_start);
+  if (!versions.length) return paragraph("faint", "The history contains no changes to this key. ", truncationNote);
   const fetchValue = async version =>
     version?.kind === "put" ? (await callApi("version", {key_id: key.id, at: version.at})).value : EMPTY_VALUE;
   const detail = h("div", {class: "pane"}),
@@ -130,7 +131,8 @@ export async function historyView(key, restore) {
   let latestChoice = null;
   const show = async (index, baseIndex = index + 1) => {
     const version = versions[index],
-      author = renderAuthor(version),
+      author = version.cause ? renderAuthor(version) : [],
+      isAuthorHidden = version.cause === "request" && version.user === null,
       choice = (latestChoice = {});
     // The next change of the key must not move the selection.
     if (currentRoute().key === key.id && currentRoute().query.tab !== "value")
@@ -141,7 +143,6 @@ export async function historyView(key, restore) {
       error => ({element: errorMessage(error)}),
     );
     if (choice !== latestChoice) return;
-    const hadFocus = detail.contains(document.activeElement);
     const base = h(
       "select",
       {"aria-label": "Compare with", onchange: () => show(index, base.selectedIndex)},
@@ -149,8 +150,7 @@ export async function historyView(key, restore) {
         h("option", {selected: position === baseIndex}, each ? `revision ${each.mod_revision}` : "nothing"),
       ),
     );
-    setChildren(
-      detail,
+    const content = [
       h(
         "div",
         {class: "bar"},
@@ -165,11 +165,12 @@ export async function historyView(key, restore) {
       paragraph(
         "author",
         `${version.kind === "put" ? "Written" : "Deleted"} ${formatTimestamp(version.time_ms)}`,
-        author.length > 0 && [" by ", author],
+        author.length > 0 && !isAuthorHidden && [" by ", author],
       ),
+      isAuthorHidden && limitNote("Only admins can view who made a change."),
       diff.element,
-    );
-    if (hadFocus) base.focus();
+    ];
+    keepFocus(detail, () => setChildren(detail, content));
   };
   const buttons = versions.map((version, position) =>
     button(

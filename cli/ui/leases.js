@@ -1,8 +1,10 @@
 // The Leases view.
 
-import {$, h, paragraph, refreshChildren, setChildren, span, table} from "./dom.js";
-import {errorMessage, formatCount, formatDuration, plural} from "./format.js";
+import {$, h, paragraph, setChildren, span, table} from "./dom.js";
+import {formatCount, formatDuration, plural} from "./format.js";
 import {keepCurrent} from "./freshness.js";
+import {errorMessage, limitNote} from "./messages.js";
+import {refreshChildren} from "./patch.js";
 import {keyLink, leaseHref, leaseLink} from "./route.js";
 
 // Each load reads all leases through the Raft log, so many leases are refreshed less often.
@@ -25,8 +27,10 @@ function attachedKeys({lease, count, keys, keys_error}) {
   ];
 }
 
-function leaseTable({leases, total, next}, {lease, start}) {
+function leaseTable({leases, total, next, is_limited}, {lease, start}) {
+  const emptyListText = is_limited ? "You can see no leases." : "No leases.";
   return [
+    is_limited && limitNote("It may omit the leases of other users."),
     !lease &&
       total > 0 &&
       paragraph("faint", `${plural(total, "lease")}, refreshed every ${formatDuration(intervalMs(total))}`),
@@ -38,7 +42,7 @@ function leaseTable({leases, total, next}, {lease, start}) {
         ["Keys", "wide", attachedKeys],
       ],
       leases,
-      lease ? `Lease ${lease} has expired, was revoked, or belongs to another user.` : "No leases.",
+      lease ? `Lease ${lease} has expired, was revoked, or belongs to another user.` : emptyListText,
     ),
     h(
       "div",
@@ -57,9 +61,7 @@ export function showLeases({lease = "", start = ""}) {
   const showError = error =>
     setChildren(
       $("leases"),
-      error.kind === "PermissionDenied"
-        ? paragraph("faint", "You have no permission to list leases.")
-        : errorMessage(error),
+      error.kind === "PermissionDenied" ? limitNote("You have no permission to list leases.") : errorMessage(error),
     );
   const load = async read => {
     const page = await read("leases", query);
@@ -67,4 +69,5 @@ export function showLeases({lease = "", start = ""}) {
     return () => refreshChildren($("leases"), leaseTable(page, query));
   };
   const view = keepCurrent($("leases"), load, {showError, intervalMs: MIN_INTERVAL_MS});
+  return view;
 }

@@ -3,10 +3,12 @@
 // A folder stays current. The other lists scan many keys, so they run once, and name their time. Opening or saving a
 // key does not replace the list, so it keeps its length and its scroll position.
 
-import {$, button, h, refreshChildren, setChildren, span} from "./dom.js";
+import {$, button, h, paragraph, setChildren, span} from "./dom.js";
 import {folderActions} from "./folder.js";
 import {formatCount, plural, renderInlineCode} from "./format.js";
 import {keepCurrent, refresh} from "./freshness.js";
+import {describeHistoryStart, limitNote, UNREADABLE_KEYS_TEXT} from "./messages.js";
+import {keepFocus, refreshChildren} from "./patch.js";
 import {callApi} from "./request.js";
 import {ancestorFolders, currentRoute, keysHref, listOptions, parentFolder, replaceRoute, unhex} from "./route.js";
 
@@ -53,10 +55,10 @@ function entryElement({folder, options}, entry) {
 }
 
 const showStatus = (...content) => refreshChildren($("listed"), content);
-const describeTime = list =>
-  list.staleness
-    ? span("problem", `. They may be out of date, because ${list.staleness.cause}.`)
-    : `, at ${list.startedAt.toLocaleTimeString()}`;
+const describeTime = list => [
+  `, at ${list.startedAt.toLocaleTimeString()}`,
+  list.staleness && span("problem", ". They may be out of date, because there was no quorum."),
+];
 
 // Reads all listed pages again. The elements change only if the entries have.
 async function loadFolder(list, read) {
@@ -75,12 +77,13 @@ async function loadFolder(list, read) {
         list.element,
         entries.map(entry => entryElement(list, entry)),
       );
-    if (actions !== list.actions) setChildren($("folder-actions"), folderActions(list.folder, page));
+    if (actions !== list.actions)
+      keepFocus($("folder-actions"), () => setChildren($("folder-actions"), folderActions(list.folder, page)));
     Object.assign(list, {content, actions});
     list.more.hidden = page.next === null;
     if (page.keys != null) showStatus(plural(page.keys, "key"));
-    else if (entries.length) showStatus("You have read permission for:");
-    else showStatus("You have no read permission under this prefix.");
+    else if (entries.length) showStatus(limitNote("You have read permission for:"));
+    else showStatus(limitNote("You have no read permission under this prefix."));
     finishLoading(list);
   };
 }
@@ -107,19 +110,21 @@ async function search(list) {
       list.scanned += page.scanned;
       list.total ??= page.total;
       list.staleness ??= page.staleness;
+      list.isLimited = page.is_limited;
     }
   } catch (error) {
     if (!signal.aborted) throw error;
   }
   return () => {
-    showStatus(describeProgress(), describeTime(list));
+    showStatus(describeProgress(), describeTime(list), list.isLimited && limitNote(UNREADABLE_KEYS_TEXT));
     list.more.hidden = list.next === null;
     finishLoading(list);
   };
 }
 
 async function loadDeletedKeys(list) {
-  const {entries, total} = await callApi("deleted", {prefix_id: list.folder, text: list.options.search ?? ""});
+  const query = {prefix_id: list.folder, text: list.options.search ?? ""};
+  const {entries, total, history_start, is_limited} = await callApi("deleted", query);
   return () => {
     setChildren(
       list.element,
@@ -130,6 +135,8 @@ async function loadDeletedKeys(list) {
       `${plural(total, "deleted key")} in the history`,
       describeTime(list),
       total > entries.length && `; the latest ${formatCount(entries.length)} are listed`,
+      history_start && paragraph("", describeHistoryStart(history_start)),
+      is_limited && limitNote(UNREADABLE_KEYS_TEXT),
     );
     finishLoading(list);
   };
@@ -167,14 +174,14 @@ addEventListener("click", savePosition, {capture: true});
 
 // ---------------------------------------------------------------- opening a list
 
-function showCrumbs(folder) {
+function showCrumbs(folder, options) {
   const folders = ancestorFolders(folder);
   setChildren(
     $("crumbs"),
     folders.map((each, depth) => [
       h(
         "a",
-        {href: keysHref(each), class: depth ? "data" : null},
+        {href: keysHref(each, "", options), class: depth ? "data" : null},
         depth ? unhex(each.slice(folders[depth - 1].length)) : "All keys",
       ),
       " ",
@@ -213,7 +220,8 @@ function openList(folder, options, rowText) {
     const oldLength = list.element.children.length;
     list.length = oldLength + ENTRIES_PER_STEP;
     await refresh($("entries"));
-    list.element.children[oldLength]?.firstChild.focus();
+    if ([list.more, document.body].includes(document.activeElement))
+      list.element.children[oldLength]?.firstChild.focus();
   };
   list.more = button("More", showMore, {hidden: true});
 
@@ -221,7 +229,7 @@ function openList(folder, options, rowText) {
   $("find-text").value = options.search ?? "";
   $("find-values").checked = options.in === "values";
   $("find-deleted").checked = Boolean(options.deleted);
-  showCrumbs(folder);
+  showCrumbs(folder, options);
   showStatus("Loading…");
   setChildren($("folder-actions"));
   setChildren($("entries"), list.element, list.more);

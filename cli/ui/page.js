@@ -1,8 +1,10 @@
 // The entry point: routing between the views, and their forms.
 //
-//   dom.js, format.js, clipboard.js     elements, display formats, and the copy button
+//   dom.js, patch.js, clipboard.js      elements, their updates, and the copy button
+//   format.js, messages.js              display formats; errors, and notes on what a view cannot show
 //   request.js, freshness.js            requests, and whether a view is current
-//   route.js                            the state of a view, in the URL
+//   route.js, navigation.js             the state of a view, in the URL; the browser's history
+//   header.js                           the state of the cluster, above all views
 //   cluster.js, activity.js, changes.js, leases.js    all views except Keys
 //   list.js, folder.js                  the key list, and the actions on its folder
 //   record.js, record_notes.js          the open key, and what has happened to it
@@ -12,21 +14,21 @@
 
 import {showLoad, showLocks} from "./activity.js";
 import {showChanges} from "./changes.js";
-import {followCluster, redrawCluster} from "./cluster.js";
+import {redrawCluster} from "./cluster.js";
 import {$} from "./dom.js";
 import {offerSavedUndos} from "./folder.js";
 import {refresh, updateViews} from "./freshness.js";
+import {followCluster} from "./header.js";
 import {showLeases} from "./leases.js";
 import {reloadList, showList} from "./list.js";
+import {goTo, startNavigation} from "./navigation.js";
 import {confirmDiscard, hasEdits, openKeyId, revisitKey, showKey} from "./record.js";
 import {currentRoute, hex, keysHref, keysLink, leaseHref, listOptions, parseRoute, unhex, viewHref} from "./route.js";
 
-// Other views only hide the key browser, so its edits and scroll positions survive a visit to them.
+// The URL for which each view has its content. Other views only hide it, so it survives a visit to them.
+const openedHashes = new Map();
+
 function showKeys(target) {
-  if (target.key !== openKeyId() && !confirmDiscard()) {
-    history.replaceState(null, "", keysLink.hash);
-    return;
-  }
   keysLink.hash = location.hash;
   $("back").hash = keysHref(target.folder, "", listOptions(target));
   showList(target);
@@ -34,45 +36,52 @@ function showKeys(target) {
   else showKey(target.key);
 }
 
-const VIEWS = {
-  cluster: redrawCluster,
+// Each returns its view from `keepCurrent`.
+const OPENERS = {
   load: ({query}) => showLoad(query.sort),
-  keys: showKeys,
   changes: ({folder}) => showChanges(folder),
   leases: ({query}) => showLeases(query),
   locks: showLocks,
 };
 
-function route() {
-  const target = currentRoute();
+// Returns a promise if the content has yet to load.
+function showView(target) {
+  const {view} = target;
+  if (view === "cluster") return redrawCluster();
+  if (view === "keys") return showKeys(target);
+  if (openedHashes.get(view) === location.hash) return;
+  openedHashes.set(view, location.hash);
+  return OPENERS[view](target).firstLoad;
+}
+
+function route(target) {
   for (const link of document.querySelectorAll("nav a")) {
     const name = parseRoute(link.hash).view;
     link.ariaCurrent = name === target.view ? "page" : null;
     $(`view-${name}`).hidden = name !== target.view;
   }
   document.body.classList.toggle("keys", target.view === "keys");
-  VIEWS[target.view](target);
+  const loading = showView(target);
   updateViews();
+  return loading;
 }
 
-function goTo(hash) {
-  if (location.hash !== hash) history.pushState(null, "", hash);
-  route();
+const canOpen = ({view, key}) => view !== "keys" || key === openKeyId() || confirmDiscard();
+
+// An unchanged field keeps its bytes, because a prefix that is not valid UTF-8 cannot be typed.
+function enteredPrefix(input) {
+  const {folder} = currentRoute();
+  return input.value === unhex(folder) ? folder : hex(input.value.trim());
 }
 
 $("find").onsubmit = event => {
   event.preventDefault();
   const current = currentRoute(),
-    oldOptions = listOptions(current),
-    enteredPrefix = $("find-prefix").value;
-  // A prefix that is not valid UTF-8 cannot be typed, so an unchanged field keeps its bytes.
-  const prefix = enteredPrefix === unhex(current.folder) ? current.folder : hex(enteredPrefix);
-  const deleted = $("find-deleted").checked,
-    options = {search: $("find-text").value, in: $("find-values").checked && !deleted && "values", deleted};
-  const isUnchanged = keysHref("", "", options) === keysHref("", "", oldOptions);
-  if (isUnchanged && prefix === current.folder) return reloadList();
-  // A search that is left over would make another folder look empty.
-  goTo(keysHref(prefix, current.key, {...(!isUnchanged && options), tab: current.query.tab}));
+    prefix = enteredPrefix($("find-prefix")),
+    deleted = $("find-deleted").checked;
+  const options = {search: $("find-text").value.trim(), in: $("find-values").checked && !deleted && "values", deleted};
+  if (keysHref(prefix, "", options) === keysHref(current.folder, "", listOptions(current))) return reloadList();
+  goTo(keysHref(prefix, current.key, {...options, tab: current.query.tab}));
 };
 $("find-deleted").onchange = () => $("find").requestSubmit();
 $("find-values").onchange = () => {
@@ -81,18 +90,18 @@ $("find-values").onchange = () => {
   $("find").requestSubmit();
 };
 $("find-text").oninput = () => $("find-text").value || $("find").requestSubmit();
-$("new-key").onclick = () => goTo(keysHref(currentRoute().folder, "new"));
+$("new-key").onclick = () => goTo(keysHref(currentRoute().folder, "new", listOptions(currentRoute())));
 $("follow").onsubmit = event => {
   event.preventDefault();
-  goTo(viewHref("changes", hex($("follow-prefix").value)));
+  goTo(viewHref("changes", enteredPrefix($("follow-prefix"))));
 };
 $("find-lease").onsubmit = event => {
   event.preventDefault();
   const id = $("lease-id").value.trim();
   goTo(id ? leaseHref(id) : "#leases");
+  refresh($("leases"));
 };
 $("sort").onchange = () => goTo(viewHref("load", "", "", {sort: $("sort").value}));
-addEventListener("hashchange", route);
 addEventListener("keyschange", () => {
   reloadList();
   refresh($("record"));
@@ -100,5 +109,5 @@ addEventListener("keyschange", () => {
 addEventListener("resize", redrawCluster);
 addEventListener("beforeunload", event => hasEdits() && event.preventDefault());
 followCluster();
-route();
+startNavigation(canOpen, route);
 offerSavedUndos();

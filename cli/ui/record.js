@@ -4,13 +4,15 @@
 // value: every action that would do so calls `confirmDiscard` first.
 
 import {copyButton} from "./clipboard.js";
-import {$, button, h, paragraph, refreshChildren, setChildren, span, switcher} from "./dom.js";
+import {$, button, h, paragraph, setChildren, span, switcher} from "./dom.js";
 import {valueEditor} from "./editor.js";
-import {errorMessage} from "./format.js";
 import {keepCurrent, refresh, stopUpdates} from "./freshness.js";
 import {historyView} from "./history.js";
 import {isJson} from "./layout.js";
 import {noteWrite} from "./list.js";
+import {errorMessage} from "./messages.js";
+import {goTo} from "./navigation.js";
+import {keepFocus, refreshChildren} from "./patch.js";
 import {
   askForTtl,
   checkWrite,
@@ -23,7 +25,7 @@ import {
   SUCCESS_TEXTS,
 } from "./record_notes.js";
 import {callApi} from "./request.js";
-import {currentRoute, hex, keysHref, parentFolder, replaceRoute, unhex} from "./route.js";
+import {currentRoute, hex, keysHref, listOptions, parentFolder, replaceRoute, unhex} from "./route.js";
 
 const WRITE_TIMEOUT_MS = 15000;
 
@@ -37,17 +39,31 @@ export const confirmDiscard = () => !hasEdits() || confirm(`Discard your unsaved
 
 // ---------------------------------------------------------------- writes
 
+// Rejects a write that would find another revision. If its response were lost, an earlier write of the same value would
+// look like its result. Returns the key's version and create_revision.
+const checkRevision = ({key_id, revision}) =>
+  callApi("check_revision", {}, {change: {key_id, revision}, timeoutMs: WRITE_TIMEOUT_MS}).catch(error => {
+    throw Object.assign(error, {isUncertain: false});
+  });
+
 // Sends a write, and reopens the key if it succeeds. The card is inert until then, because the reopening would drop
 // later keystrokes. `value` is what the key has afterwards, or null for a delete.
 async function write(operation, change, value) {
   const card = openCard,
     focused = document.activeElement;
-  const attempt = {operation, value, id: change.key_id, revision: Number(change.revision)};
-  attempt.editorText = card.editor.content();
-  Object.assign(card, {isWriting: true, unanswered: null});
+  const attempt = {
+    operation,
+    value,
+    id: change.key_id,
+    revision: Number(change.revision),
+    hasTtl: Boolean(change.ttl),
+    editorText: card.editor.content(),
+  };
+  Object.assign(card, {isWriting: true, unanswered: null, outcomeRevision: null});
   setChildren(card.outcome);
   $("record").inert = true;
   try {
+    attempt.previous = await checkRevision(change);
     const result = await callApi(operation, {}, {change, timeoutMs: WRITE_TIMEOUT_MS});
     if (result.needs_ttl) {
       const ttl = askForTtl();
@@ -91,7 +107,14 @@ async function finishWrite(card, {operation, id, editorText}, successText) {
   $("record").inert = false;
   if (openCard.id !== id) return;
   if (position) openCard.editor?.moveTo(position, true);
-  if (isRouted && card.id === "new") location.replace(keysHref(parentFolder(id), id));
+  if (isRouted && card.id === "new") goTo(newKeyHref(id), {replace: true});
+}
+
+// A search stays in the list. Otherwise the list shows the folder of the new key.
+function newKeyHref(id) {
+  const route = currentRoute(),
+    {search, deleted} = route.query;
+  return keysHref(search || deleted ? route.folder : parentFolder(id), id, listOptions(route));
 }
 
 function save(card, force) {
@@ -134,7 +157,7 @@ function creationForm({key, record, may_write}) {
 function cancelNewKey() {
   if (!confirmDiscard()) return;
   showKey("");
-  location.replace(keysHref(currentRoute().folder));
+  goTo(keysHref(currentRoute().folder, "", listOptions(currentRoute())), {replace: true});
   $("new-key").focus();
 }
 
@@ -200,6 +223,16 @@ function valuePane(card) {
   );
 }
 
+// Runs `rebuild`, and keeps the focus, and the scroll positions in the history.
+function keepPlace(card, rebuild) {
+  const findScrollers = () => [...card.historyPane.querySelectorAll(".versions, .diff")];
+  const offsets = findScrollers().map(({scrollLeft, scrollTop}) => ({left: scrollLeft, top: scrollTop}));
+  const hadFocus = $("record").contains(document.activeElement);
+  keepFocus($("record"), rebuild);
+  findScrollers().forEach((scroller, index) => scroller.scrollTo(offsets[index]));
+  if (hadFocus && document.activeElement === document.body) $("record").querySelector("h2").focus();
+}
+
 // The previous history stays until the new one has loaded. `needsHistory` makes the next update of the card retry.
 async function loadHistory(card) {
   const {key, may_write} = card.info;
@@ -214,7 +247,7 @@ async function loadHistory(card) {
     card.needsHistory = true;
     return errorMessage(error);
   });
-  setChildren(card.historyPane, view);
+  keepPlace(card, () => setChildren(card.historyPane, view));
   card.isLoadingHistory = false;
 }
 
@@ -258,8 +291,9 @@ function showCard(card, info) {
     card.historyPane,
   );
   showTab(tab);
-  if (!card.takesFocus) return;
-  card.takesFocus = false;
+  const takesFocus = card.opener && [card.opener, document.body].includes(document.activeElement);
+  card.opener = null;
+  if (!takesFocus) return;
   const {name} = card.form;
   (name || heading).focus();
   if (name) name.setSelectionRange(name.value.length, name.value.length);
@@ -268,12 +302,11 @@ function showCard(card, info) {
 // ---------------------------------------------------------------- following the key
 
 function replaceCard(card, info) {
-  const position = card.editor.position(),
-    focused = $("record").contains(document.activeElement) && document.activeElement;
-  card.outcome.querySelector(".ok")?.remove();
-  showCard(card, info);
-  if (position) card.editor.moveTo(position, focused && focused.matches("textarea"));
-  if (focused && document.activeElement === document.body) $("record").querySelector("h2").focus();
+  const position = card.editor.position();
+  keepPlace(card, () => {
+    showCard(card, info);
+    if (position) card.editor.moveTo(position, false);
+  });
 }
 
 // Keeps the value in the editor, so that the user can create the key again.
@@ -281,15 +314,22 @@ function showEnd(card, info, cause) {
   card.end = {cause, hadLease: Boolean(card.info.record.lease)};
   card.info = info;
   card.form.element.hidden = !info.may_write;
-  if (card.deleteButton) card.deleteButton.remove();
+  if (card.deleteButton) keepPlace(card, () => card.deleteButton.remove());
   card.needsHistory = true;
+}
+
+// A message belongs to the state in which the first read after it has found the key.
+function dropOldOutcome(card, info) {
+  if ((card.outcomeRevision ?? revisionOf(info)) !== revisionOf(info)) setChildren(card.outcome);
+  card.outcomeRevision = revisionOf(info);
 }
 
 function updateCard(card, info, endCause) {
   if (card.isWriting) return;
+  dropOldOutcome(card, info);
   if (!card.info) return showCard(card, info);
   if (card.unanswered && !info.staleness) {
-    const note = checkWrite(card.unanswered, info),
+    const note = checkWrite(card.unanswered, info, endCause ?? card.end?.cause),
       successText = `${SUCCESS_TEXTS[card.unanswered.operation]} The response was lost, but the key shows it.`;
     if (!note) return finishWrite(card, card.unanswered, successText);
     refreshChildren(card.outcome, note);
@@ -337,7 +377,8 @@ export async function showKey(id, {successText = "", format = null, draft = null
     id,
     format,
     draft,
-    takesFocus: true,
+    // The card takes the focus from this element, unless the user moves it while the key loads.
+    opener: document.activeElement,
     outcome: h("div", {role: "alert"}, successText && paragraph("ok", successText)),
     historyPane: h("div", {class: "pane"}, paragraph("faint", "Loading…")),
   });

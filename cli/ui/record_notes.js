@@ -3,6 +3,7 @@
 import {valueBytes} from "./binary.js";
 import {paragraph} from "./dom.js";
 import {formatBytes, formatCount, formatDuration, formatTimestamp, plural} from "./format.js";
+import {limitNote} from "./messages.js";
 import {leaseLink} from "./route.js";
 
 export const SUCCESS_TEXTS = {put: "Saved.", delete: "Deleted.", restore: "Restored."};
@@ -17,7 +18,7 @@ export const hasEndedWithLease = cause => cause in END_TEXTS;
 export const describeEnd = cause =>
   END_TEXTS[cause] ?? (cause ? "Another client has deleted this key." : "This key no longer exists.");
 
-export function recordDetails({record, lease}) {
+export function recordDetails({record, lease, denied_lease}) {
   if (!record) return paragraph("faint", "This key does not exist.");
   return [
     paragraph(
@@ -34,6 +35,7 @@ export function recordDetails({record, lease}) {
           ` in ${formatDuration(lease.left_ms)} (TTL ${formatDuration(lease.ttl_ms)}) unless the lease is renewed. ` +
             `The lease has ${plural(lease.keys, "key")}.`,
       ),
+    denied_lease && limitNote("You may not read when this lease expires."),
   ];
 }
 
@@ -51,18 +53,26 @@ export const conflictNote = ({record}) =>
       "Copy your edits, then reload.",
   );
 
-// Compares a write whose response was lost with the current key. `value` is null for a delete. Returns null if the key
-// is as the write would have left it, or else a note.
-export function checkWrite({revision, value}, keyInfo) {
+// Whether the key is exactly one write ahead, and has what that write would have given it.
+function showsWrite({previous, value, hasTtl}, record, endCause) {
+  if (!value) return !record && !hasEndedWithLease(endCause);
+  if (!record || record.version !== previous.version + 1) return false;
+  if (valueBytes(record.value) !== valueBytes(value)) return false;
+  return previous.version ? record.create_revision === previous.create_revision : !hasTtl || Boolean(record.lease);
+}
+
+// Compares a write whose response was lost with the current key. `previous` is the key's state just before the write,
+// and `value` is null for a delete. Returns null if the key is as the write would have left it, or else a note.
+export function checkWrite(attempt, keyInfo, endCause) {
   const {record} = keyInfo;
-  if (revisionOf(keyInfo) === revision)
-    return paragraph(
-      "warning",
-      "The response was lost, and the key is unchanged: nothing was written so far. It is safe to try again.",
-    );
-  if (value ? record && valueBytes(record.value) === valueBytes(value) : !record) return null;
-  return paragraph(
-    "warning",
-    "The response was lost, and another client has changed the key. Its history shows whether your write came first.",
-  );
+  const note = text => paragraph("warning", `The response was lost, and ${text}`);
+  if (revisionOf(keyInfo) === attempt.revision) {
+    if (record || !attempt.hasTtl)
+      return note("the key is unchanged: nothing was written so far. It is safe to try again.");
+    return note("the key does not exist: nothing was written so far, or its TTL has passed. It is safe to try again.");
+  }
+  if (showsWrite(attempt, record, endCause)) return null;
+  const hasEnded = !record && hasEndedWithLease(endCause);
+  const change = hasEnded ? "the key has ended with its lease" : "another client has changed the key";
+  return note(`${change}. Its history shows whether your write came first.`);
 }

@@ -73,6 +73,6 @@ export const keysLink = document.querySelector("nav a[href='#keys']");
 export function replaceRoute(options) {
   const {view, folder, key, query} = currentRoute(),
     hash = viewHref(view, folder, key, {...query, ...options});
-  if (hash !== location.hash) history.replaceState(null, "", hash);
+  if (hash !== location.hash) history.replaceState(history.state, "", hash);
   if (view === "keys") keysLink.hash = hash;
 }

@@ -10,7 +10,7 @@ import time
 from typing import Any
 
 from danube_raft.client.sync.store import MetadataStore
-from danube_raft.errors import NoLeader, Timeout
+from danube_raft.errors import DanubeRaftError, NoLeader, Timeout
 
 FAILURE_VALIDITY_S = 1.0
 """A failed read is not repeated for this long, because each takes the whole timeout, and a view needs several pages."""
@@ -28,6 +28,13 @@ class StalenessProbe:
     def note_leader(self, seen_at: float) -> None:
         """Record that the cluster had a leader at this monotonic time."""
         self._confirmed_at = max(seen_at, self._confirmed_at or seen_at)
+
+    def can_read(self) -> bool:
+        """Whether a linearizable read succeeds now."""
+        try:
+            return self.measure() is None
+        except DanubeRaftError:
+            return False
 
     def measure(self) -> dict[str, Any] | None:
         """Return None if later session reads are current, or else the cause and their age, if it is known."""

@@ -18,7 +18,7 @@ from danube_raft.errors import Compacted, InvalidArgument
 from ..audit_records import audit_to_json, read_audit_records
 from ..copying.cluster import RestoreScope, RestoreTally, record_to_key_version, write_plan
 from ..copying.plan import build_plan
-from ..key_history import retained_changes
+from ..key_history import compaction_revision, retained_changes
 from .bulk_write import list_skipped_keys, needs_ttl
 from .fields import key_json, record_json
 from .search import key_contains_text
@@ -34,8 +34,16 @@ def _version_json(kind: str, record: Record, revision: int) -> dict[str, Any]:
     return {"kind": kind, "at": revision, **record_json(record, PREVIEW_CHARACTERS)}
 
 
+def describe_history_start(store: MetadataStore, compacted_revision: int) -> dict[str, int] | None:
+    """The revision after which the changes are retained, and its time or 0. None if nothing was compacted."""
+    if not compacted_revision:
+        return None
+    record = read_audit_records(store, [compacted_revision], is_stale=True).get(compacted_revision)
+    return {"revision": compacted_revision, "time_ms": record.time_ms if record else 0}
+
+
 def list_versions(store: MetadataStore, key: str | bytes) -> dict[str, Any]:
-    """The newest versions and deletes of a key, newest first. `ends` names the reason if older ones may be missing."""
+    """The newest versions and deletes of a key, newest first. `is_cut` means that older ones are retained."""
     # This read precedes the scan, so a write in between appears among the changes.
     current_record = store.get(key)
     newest_versions: deque[dict[str, Any]] = deque(maxlen=MAX_VERSIONS)
@@ -55,18 +63,11 @@ def list_versions(store: MetadataStore, key: str | bytes) -> dict[str, Any]:
     if oldest_record is not None:
         versions.append(_version_json(PUT, oldest_record, revision))
 
-    is_history_complete = not versions or (versions[-1]["kind"] == PUT and versions[-1]["version"] == 1)
-    if change_count > MAX_VERSIONS:
-        end_reason = "limit"
-    elif is_history_complete:
-        end_reason = ""
-    else:
-        end_reason = "compacted"
-
     records = read_audit_records(store, [version["mod_revision"] for version in versions])
     return {
         "versions": [version | audit_to_json(records.get(version["mod_revision"])) for version in versions],
-        "ends": end_reason,
+        "is_cut": change_count > MAX_VERSIONS,
+        "history_start": describe_history_start(store, compaction_revision(store)),
     }
 
 
@@ -120,4 +121,5 @@ def deleted_keys(store: MetadataStore, prefixes: Iterable[str | bytes], search_t
     return {
         "entries": [{**key_json(key), "revision": revision} for key, revision in newest_deletes],
         "total": len(delete_revisions),
+        "history_start": describe_history_start(store, compaction_revision(store)),
     }

@@ -19,6 +19,7 @@ from danube_raft_cli.ui.api import UiApi
 from danube_raft_cli.ui.dump_file import MAX_FILE_BYTES
 from danube_raft_cli.ui.server import UiServer
 from tests.support.host.browser import expect, launch_browser
+from tests.support.host.web_ui import click, editor
 from tests.support.nodes.real_node import embedded_node, until
 
 BUSY_TIMEOUT_MS = 60_000
@@ -120,14 +121,6 @@ def visit(page, folder, name=""):
     query = urlencode(fields | ({"key": folder + name} if name else {}), safe="/", quote_via=quote)
     page.goto(f"{page.url.partition('#')[0]}#keys?{query}")
     expect(page.locator("#record")).to_contain_text(folder + name if name else "Select a key.")
-
-
-def editor(page):
-    return page.get_by_role("textbox", name="Value")
-
-
-def click(page, name):
-    page.get_by_role("button", name=name, exact=True).click()
 
 
 def retype(page, old, new):
@@ -591,9 +584,9 @@ def test_typed_prefix_is_no_folder_to_delete(page, store):
     assert store.keys("/topics") == ["/topics_archive/b"]
 
 
-def test_search_in_values_and_history_survive_reload_but_not_the_next_folder(page, store):
+def test_search_in_values_and_history_survive_reload_and_back(page, store):
     old_revision = store.put("/hosts/a", b'"db-7, old"').revision
-    store.put_many({"/hosts/a": b'{"host": "DB-7.example"}', "/hosts/db-7": b"1", "/others/c": b"1"})
+    store.put_many({"/hosts/a": b'{"host": "DB-7.example"}', "/hosts/db-7": b"1"})
     visit(page, "/hosts/")
     page.get_by_label("Search").fill("db-7")
     page.get_by_label("In values").check()
@@ -603,8 +596,7 @@ def test_search_in_values_and_history_survive_reload_but_not_the_next_folder(pag
 
     def go_away_and_back():
         page.get_by_role("link", name="All keys").click()
-        expect(page.locator("#entries")).to_contain_text("/others/")
-        expect(page.get_by_label("Search")).to_have_value("")
+        expect(page.locator("#record")).to_have_text("Select a key.")
         page.go_back()
 
     for leave in (page.reload, go_away_and_back):
@@ -612,10 +604,6 @@ def test_search_in_values_and_history_survive_reload_but_not_the_next_folder(pag
         expect(page.locator("#entries a")).to_have_text(['a{"host": "DB-7.example"}'])
         expect(page.get_by_label("In values")).to_be_checked()
         expect(page.locator(".versions [aria-current]")).to_contain_text(f"Revision {old_revision}")
-
-    page.get_by_label("Prefix", exact=True).fill("/others/")
-    page.keyboard.press("Enter")
-    expect(page.locator("#entries a")).to_have_text(["c"])
 
 
 def test_changes_list_a_large_revision_and_link_to_the_current_value(page, store):

@@ -12,6 +12,7 @@ from danube_raft.wire import features
 from danube_raft_cli.timestamps import parse_time_ms
 from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.host.browser import expect, launch_browser
+from tests.support.host.web_ui import editor
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import WAIT_S, until
 from tests.support.nodes.warm_cli import WarmProcess
@@ -53,10 +54,6 @@ def follow_links(page, *links):
         page.get_by_role("link", name=name, exact=True).press("Enter")
 
 
-def editor(page):
-    return page.get_by_role("textbox", name="Value")
-
-
 def fits_viewport(page):
     return page.evaluate("() => document.documentElement.scrollWidth <= document.documentElement.clientWidth")
 
@@ -90,7 +87,7 @@ def check_as_admin(page, cluster, store):
     assert time_cell.evaluate("cell => cell.scrollWidth <= cell.clientWidth")
     page.get_by_label("Watch prefix").fill("/news/")
     page.keyboard.press("Enter")
-    expect(page.locator("#events")).to_have_text("No retained changes.")
+    expect(page.locator("#events")).to_have_text("No changes in the history.")
     store.put(f"/news/{MARKUP}", MARKUP)
     expect(page.locator("#events")).to_contain_text(f"/news/{MARKUP}")
     store.delete(f"/news/{MARKUP}")
@@ -127,7 +124,7 @@ def check_as_viewer(page):
     expect(page.locator("#events")).not_to_contain_text(re.compile(r"secret|admin|127\.0|unknown"))
     assert fits_viewport(page)
     follow_links(page, "Leases")
-    expect(page.locator("#leases")).to_have_text("You have no permission to list leases.")
+    expect(page.locator("#leases")).to_contain_text("You have no permission to list leases.")
     follow_links(page, "Keys", "/topics/")
     expect(page.locator("#folder-actions button")).to_have_text(["Export"])
     follow_links(page, MARKUP)

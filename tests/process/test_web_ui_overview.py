@@ -2,17 +2,14 @@
 
 import os
 import re
-import subprocess
-import sys
-from contextlib import contextmanager
 
 import pytest
 
 from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.host.browser import expect, launch_browser
+from tests.support.host.web_ui import click, lose_response, open_tab, serve_web_ui
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import until
-from tests.support.nodes.warm_cli import WarmProcess
 
 HOUR_MS = 3_600_000
 LONG_KEY = "/services/payments-gateway/eu-central-1/instances/ip-10-42-113-207.internal"
@@ -49,48 +46,22 @@ def browser():
         yield browser
 
 
-@contextmanager
-def serve_web_ui(cluster, key_file):
-    command = [sys.executable, "-m", "danube_raft_cli", "ui", "--no-browser", "--key-file", str(key_file)]
-    with WarmProcess([*command, "--endpoints", ",".join(cluster.endpoints)], stdout=subprocess.PIPE, text=True) as ui:
-        try:
-            yield ui.stdout.readline().strip()
-        finally:
-            ui.kill()
-
-
 @pytest.fixture(scope="module")
 def address(cluster, directory):
-    with serve_web_ui(cluster, directory / "admin.key") as address:
+    with serve_web_ui(cluster.endpoints, directory / "admin.key") as address:
         yield address
 
 
 @pytest.fixture
 def page(browser):
-    errors = []
-    with browser.new_page() as page:
-        page.on("pageerror", lambda error: errors.append(str(error)))
+    with open_tab(browser) as page:
         yield page
-    assert not errors
 
 
 @pytest.fixture
 def store(cluster):
     with cluster.store() as store:
         yield store
-
-
-def click(page, name):
-    page.get_by_role("button", name=name, exact=True).click()
-
-
-def lose_response(page, name, is_delivered=True):
-    def abort(route, _):
-        if is_delivered:
-            route.fetch()
-        route.abort()
-
-    page.route(re.compile(rf"/{name}(\?|$)"), abort, times=1)
 
 
 def test_idle_cluster_shows_no_load(page, address):
@@ -205,7 +176,7 @@ def test_open_key_is_denied_its_lease_only_once(page, cluster, store, directory)
         return count_denials()
 
     store.put("/leased/a", 0, lease=lease)
-    with serve_web_ui(cluster, directory / "reader.key") as address:
+    with serve_web_ui(cluster.endpoints, directory / "reader.key") as address:
         page.goto(f"{address}#keys?key=/leased/a")
         expect(page.locator("#verdict")).not_to_contain_text("querying")
         assert write_and_count_denials(1) == write_and_count_denials(2) > 0
@@ -217,7 +188,7 @@ def test_removed_access_key_is_no_outage(page, cluster, directory):
         cluster.nodes[0].run("user", *arguments, *endpoints, cwd=directory, env=os.environ, check=True)
 
     run_user_command("add", "viewer", "--read", "/app/")
-    with serve_web_ui(cluster, directory / "viewer.key") as address:
+    with serve_web_ui(cluster.endpoints, directory / "viewer.key") as address:
         page.goto(address)
         expect(page.locator("#nodes")).to_contain_text("leader")
         run_user_command("remove", "viewer")

@@ -22,6 +22,7 @@ from danube_raft_cli.key_history import retained_changes
 from danube_raft_cli.ui import api as api_module
 from danube_raft_cli.ui import changes, search
 from danube_raft_cli.ui.api import UiApi
+from danube_raft_cli.ui.caller import Caller
 from danube_raft_cli.ui.server import UiServer
 from tests.support.nodes.real_node import until
 
@@ -238,7 +239,7 @@ def test_changes_report_timeout_and_retry_after_compaction(api, store, monkeypat
 def test_views_without_a_quorum_report_the_age_of_their_data(api, store, monkeypatch):
     store.put("/ui/a", b"1")
     views = [partial(view, {"key": "/ui/a"}) for view in (api.key, api.folder, api.locks, api.search, api.changes)]
-    call = store._call
+    call = api._monitor._call
 
     def call_without_quorum(request, consistency=None, *args, **kwargs):
         if consistency == "linearizable" or (consistency is None and request.op not in ("whoami", "status")):
@@ -246,11 +247,11 @@ def test_views_without_a_quorum_report_the_age_of_their_data(api, store, monkeyp
         return call(request, consistency, *args, **kwargs)
 
     with monkeypatch.context() as patch:
-        patch.setattr(store, "_call", call_without_quorum)
+        patch.setattr(api._monitor, "_call", call_without_quorum)
         assert [view()["staleness"]["age_ms"] for view in views] == [None] * len(views)
     api.cluster({})
     with monkeypatch.context() as patch:
-        patch.setattr(store, "_call", call_without_quorum)
+        patch.setattr(api._monitor, "_call", call_without_quorum)
         assert all(0 <= view()["staleness"]["age_ms"] < 60_000 for view in views)
     until(lambda: views[0]()["staleness"] is None, "current data")
 
@@ -306,7 +307,7 @@ def test_search_scans_only_readable_ranges_once_each(api, store, monkeypatch):
         Permission(b"/ui/g", b"", READ_ACCESS),
     ]
     monkeypatch.setattr(
-        api, "_load_caller", lambda: api_module._Caller({}, EffectivePermissions(read=("/ui/c",), roles={"app": role}))
+        api_module, "load_caller", lambda _: Caller({}, EffectivePermissions(read=("/ui/c",), roles={"app": role}))
     )
     results, pages = search_all(api, text="ui")
     assert results == [b"/ui/b", b"/ui/c", b"/ui/c/1", b"/ui/d", b"/ui/g"]
@@ -342,13 +343,12 @@ def test_ui_lists_deleted_key_and_restores_it_unless_recreated(api, store):
 def test_deleted_value_can_be_restored_after_its_put_was_compacted(api, store):
     store.put("/ui/old", b"1")
     store.put("/ui/old", b"2")
-    store.compact(store.put("/ui/other", b"1").revision)
+    compacted_revision = store.put("/ui/other", b"1").revision
+    store.compact(compacted_revision)
     store.delete("/ui/old")
     history = api.history({"key": "/ui/old"})
-    assert ([each["kind"] for each in history["versions"]], history["ends"]) == (
-        ["delete", "put"],
-        "compacted",
-    )
+    assert [each["kind"] for each in history["versions"]] == ["delete", "put"]
+    assert history["history_start"]["revision"] == compacted_revision
     api.restore({"key": "/ui/old", "at": str(history["versions"][1]["at"])})
     assert store.get("/ui/old").raw == b"2"
 
