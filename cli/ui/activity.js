@@ -17,8 +17,9 @@ import {hex, keyLink, keysHref, leaseLink, parentFolder} from "./route.js";
 
 const MAX_ROWS = 20;
 
-export function showLoad(sort = "requests") {
-  $("sort").value = sort;
+export function showLoad(wantedSort) {
+  $("sort").value = wantedSort;
+  const sort = ($("sort").value ||= "requests");
   $("window").textContent = "";
   setChildren($("usage"), paragraph("faint", "Loading…"));
   const showError = error =>

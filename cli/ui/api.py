@@ -143,7 +143,7 @@ class UiApi:
         }
         self._store = store
         self._monitor = open_monitoring_client(store)
-        """For the reads that the browser repeats. What the user asks for once, such as a search, counts as load."""
+        """For the reads that the browser may repeat on its own. Others, such as a search, count as load."""
         self._endpoints = endpoints
         self._staleness = StalenessProbe(self._monitor)
         self._surveyor = Surveyor(self._monitor, endpoints, keyring=keyring)
@@ -394,7 +394,7 @@ class UiApi:
     def version(self, query: Query) -> dict[str, Any]:
         """The whole record of a key at the revision `at`."""
         key = to_key(key_field(query, "key"))
-        return record_json(version_at(self._monitor, key, parse_number(query.get("at", ""))), None)
+        return record_json(version_at(self._store, key, parse_number(query.get("at", ""))), None)
 
     def check_revision(self, fields: Query) -> dict[str, Any]:
         """The state of a key before a write, which fails like that write unless the mod_revision equals `revision`."""

@@ -36,7 +36,7 @@ function oldestPosition(events) {
 
 function showSummary({events, hasOlder, historyStart}) {
   const oldest = events.length > 0 && oldestPosition(events);
-  const summary = `${hasOlder ? "The latest" : "All"} ${plural(events.length, "retained change")}.`;
+  const summary = `${hasOlder ? "The latest" : "All"} ${plural(events.length, "change")}.`;
   const rest = oldest.unlisted > 0 && ` Revision ${oldest.revision} has ${formatCount(oldest.unlisted)} more.`;
   refreshChildren($("following"), oldest && [summary, rest]);
   refreshChildren($("older-note"), paragraph("faint", hasOlder ? rest : describeHistoryStart(historyStart)));
@@ -59,7 +59,9 @@ async function showOlder(log) {
     log.events = [...events, ...page.events];
     log.hasOlder = !page.is_complete;
     log.historyStart = page.history_start;
-    log.table.querySelector("tbody").append(...tableRows(page.events));
+    const rows = tableRows(page.events);
+    log.table.querySelector("tbody").append(...rows);
+    if (!log.hasOlder && document.activeElement === $("show-older")) rows[0]?.querySelector("a").focus();
     showSummary(log);
   } catch (error) {
     if (log.table.isConnected) setChildren($("older-note"), errorMessage(error));
@@ -70,7 +72,8 @@ async function showOlder(log) {
 function showNewer(log, {events, revision, is_complete, history_start}) {
   const isContinued = is_complete && log.revision > 0;
   log.revision = revision;
-  if (isContinued && !events.length) return;
+  log.historyStart = history_start;
+  if (isContinued && !events.length) return showSummary(log);
   if (isContinued && log.events.length) {
     const rows = log.table.querySelector("tbody");
     rows.prepend(...tableRows(events));
@@ -79,7 +82,6 @@ function showNewer(log, {events, revision, is_complete, history_start}) {
     log.events = [...events, ...log.events].slice(0, MAX_ROWS);
   } else {
     Object.assign(log, {events, hasOlder: !is_complete, table: h("div", {}, changesTable(events))});
-    log.historyStart = history_start;
     setChildren($("events"), log.table);
   }
   showSummary(log);
@@ -88,6 +90,7 @@ function showNewer(log, {events, revision, is_complete, history_start}) {
 // Nobody could read a row, or reach its link, in a table that keeps moving.
 const findPause = () =>
   (isPaused() && "press Resume to continue") ||
+  ($("view-changes").hidden && "the view is hidden") ||
   ($("events").contains(document.activeElement) && "the table has the focus") ||
   ($("events").getBoundingClientRect().top < 0 && "you have scrolled down");
 

@@ -32,10 +32,11 @@ def list_changes(store: MetadataStore, prefixes: Sequence[str | bytes], query: Q
     """
     after, revision, skipped_count = (parse_number(query.get(name, "")) for name in ("after", "revision", "skip"))
     revision = revision or store.revision(consistency="session")
-    if revision == after:
-        return {"events": [], "revision": revision, "is_complete": True}
-
     compacted_revision = compaction_revision(store)
+    history_start = describe_history_start(store, compacted_revision)
+    if revision == after:
+        return {"events": [], "revision": revision, "is_complete": True, "history_start": history_start}
+
     # Otherwise changes were compacted while the browser was not polling, or its revision is from another cluster.
     can_continue = compacted_revision <= after < revision
     last_omitted_revision = after if can_continue else compacted_revision
@@ -53,7 +54,7 @@ def list_changes(store: MetadataStore, prefixes: Sequence[str | bytes], query: Q
         ],
         "revision": revision,
         "is_complete": len(newest_events) <= page_end and (can_continue or not after),
-        "history_start": describe_history_start(store, compacted_revision),
+        "history_start": history_start,
     }
 
 

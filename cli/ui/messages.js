@@ -3,10 +3,10 @@
 import {h, paragraph} from "./dom.js";
 import {formatTimestamp, renderInlineCode} from "./format.js";
 
-const OUTAGE_KINDS = ["NoResponse", "NoConnection", "NoLeader", "Timeout"];
+export const isOutage = error => ["NoResponse", "NoConnection", "NoLeader", "Timeout"].includes(error.kind);
 
 export function errorMessage(error) {
-  const failedAt = OUTAGE_KINDS.includes(error.kind) && Date.now();
+  const failedAt = isOutage(error) && Date.now();
   return h("p", {class: "problem", "data-failed-at": failedAt}, renderInlineCode(error.message));
 }
 
@@ -15,8 +15,7 @@ export function endOutageMessages(requestedAt) {
   for (const message of document.querySelectorAll("[data-failed-at]")) {
     const failedAt = new Date(Number(message.dataset.failedAt));
     if (failedAt >= requestedAt) continue;
-    const text = `The request failed at ${failedAt.toLocaleTimeString()}. The cluster responds now, so try again.`;
-    message.replaceWith(paragraph("warning", text));
+    message.replaceWith(paragraph("faint", `The cluster was unavailable at ${failedAt.toLocaleTimeString()}.`));
   }
 }
 

@@ -7,41 +7,49 @@ import {currentRoute, parseRoute} from "./route.js";
 
 let router = null;
 let position = history.state ?? 0;
-let shown = null;
-// The scroll position with which each URL was left, and the focus if it was left for another view.
-const places = new Map();
+let shownView = null;
+// By position: the scroll offset and the focus with which the user has left each entry.
+const bookmarks = new Map();
 
-async function showRoute() {
+function leaveEntry(newPosition) {
+  bookmarks.set(position, {top: scrollY, focused: new WeakRef(document.activeElement)});
+  position = newPosition;
+}
+
+// Returns a promise if the content has yet to load.
+function showRoute() {
   const target = currentRoute(),
-    {hash} = location;
-  const isOtherView = target.view !== shown?.view;
-  if (shown) places.set(shown.hash, {top: scrollY, focused: isOtherView && document.activeElement.closest("main *")});
-  shown = {view: target.view, hash};
-
-  const loading = router.show(target);
-  if (isOtherView) scrollTo(0, 0);
-  await loading;
-
-  const place = places.get(hash);
-  if (!place || shown.hash !== hash) return;
-  if (place.focused && isOtherView) place.focused.focus({preventScroll: true});
-  scrollTo(0, place.top);
+    loading = router.show(target);
+  if (target.view !== shownView) scrollTo(0, 0);
+  shownView = target.view;
+  return loading;
 }
 
 export function goTo(hash, {replace = false} = {}) {
   if (!router.canOpen(parseRoute(hash))) return;
   if (replace || hash === location.hash) history.replaceState(position, "", hash);
-  else history.pushState(++position, "", hash);
+  else {
+    leaveEntry(position + 1);
+    history.pushState(position, "", hash);
+  }
   showRoute();
 }
 
-function followTraversal() {
-  // A typed URL has no state yet. It is a new entry, unless it is the current URL.
-  const newPosition = history.state ?? (location.hash === shown.hash ? position : position + 1);
+async function followTraversal() {
+  // A typed URL has no state yet. It is a new entry, unless it is the current URL, which the open tab links to.
+  const isTyped = history.state === null;
+  const isCurrent = location.hash === document.querySelector("nav [aria-current]").hash;
+  const newPosition = history.state ?? (isCurrent ? position : position + 1);
   history.replaceState(newPosition, "");
-  if (newPosition !== position && !router.canOpen(currentRoute())) return history.go(position - newPosition);
-  position = newPosition;
-  showRoute();
+  if (newPosition === position) return;
+  if (!router.canOpen(currentRoute())) return history.go(position - newPosition);
+
+  leaveEntry(newPosition);
+  await showRoute();
+  const bookmark = !isTyped && position === newPosition && bookmarks.get(position);
+  if (!bookmark) return;
+  bookmark.focused.deref()?.focus({preventScroll: true});
+  scrollTo(0, bookmark.top);
 }
 
 // Following a link would drop the later entries before the user can cancel.
@@ -55,7 +63,9 @@ function followLink(event) {
 // `canOpen(route)` may ask the user. `show(route)` returns a promise if the content has yet to load.
 export function startNavigation(canOpen, show) {
   router = {canOpen, show};
-  history.scrollRestoration = "manual";
+  // The browser would scroll before the view is shown. Only a reload leaves that to it.
+  addEventListener("pageshow", () => (history.scrollRestoration = "manual"));
+  addEventListener("pagehide", () => (history.scrollRestoration = "auto"));
   history.replaceState(position, "");
   addEventListener("popstate", followTraversal);
   addEventListener("click", followLink);

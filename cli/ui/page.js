@@ -23,13 +23,12 @@ import {showLeases} from "./leases.js";
 import {reloadList, showList} from "./list.js";
 import {goTo, startNavigation} from "./navigation.js";
 import {confirmDiscard, hasEdits, openKeyId, revisitKey, showKey} from "./record.js";
-import {currentRoute, hex, keysHref, keysLink, leaseHref, listOptions, parseRoute, unhex, viewHref} from "./route.js";
+import {currentRoute, hex, keysHref, leaseHref, listOptions, parseRoute, unhex, viewHref} from "./route.js";
 
-// The URL for which each view has its content. Other views only hide it, so it survives a visit to them.
+// The URL for which each view has loaded its content. A hidden view keeps its content.
 const openedHashes = new Map();
 
 function showKeys(target) {
-  keysLink.hash = location.hash;
   $("back").hash = keysHref(target.folder, "", listOptions(target));
   showList(target);
   if (target.key === openKeyId()) revisitKey();
@@ -58,6 +57,8 @@ function route(target) {
   for (const link of document.querySelectorAll("nav a")) {
     const name = parseRoute(link.hash).view;
     link.ariaCurrent = name === target.view ? "page" : null;
+    // A tab leads back to where the user has left its view.
+    if (name === target.view) link.hash = location.hash || name;
     $(`view-${name}`).hidden = name !== target.view;
   }
   document.body.classList.toggle("keys", target.view === "keys");

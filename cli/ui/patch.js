@@ -4,7 +4,7 @@ import {h} from "./dom.js";
 
 // A link, and the row that it starts, never turns into another link.
 function identify(node) {
-  const link = node.matches?.("tr, li") ? node.querySelector("a") : node;
+  const link = node.matches?.("tr, li, td > div") ? node.querySelector("a") : node;
   return `${node.nodeName} ${link?.href ?? ""}`;
 }
 

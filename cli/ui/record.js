@@ -10,7 +10,7 @@ import {keepCurrent, refresh, stopUpdates} from "./freshness.js";
 import {historyView} from "./history.js";
 import {isJson} from "./layout.js";
 import {noteWrite} from "./list.js";
-import {errorMessage} from "./messages.js";
+import {errorMessage, isOutage} from "./messages.js";
 import {goTo} from "./navigation.js";
 import {keepFocus, refreshChildren} from "./patch.js";
 import {
@@ -59,7 +59,7 @@ async function write(operation, change, value) {
     hasTtl: Boolean(change.ttl),
     editorText: card.editor.content(),
   };
-  Object.assign(card, {isWriting: true, unanswered: null, outcomeRevision: null});
+  Object.assign(card, {isWriting: true, unanswered: null});
   setChildren(card.outcome);
   $("record").inert = true;
   try {
@@ -74,7 +74,7 @@ async function write(operation, change, value) {
     setChildren(
       card.outcome,
       paragraph(
-        "warning",
+        "warning hint",
         "This is not valid JSON, so clients that expect JSON cannot read it. A string needs double quotes. ",
         button("Save it anyway", () => card.save("yes")),
       ),
@@ -84,6 +84,7 @@ async function write(operation, change, value) {
     setChildren(
       card.outcome,
       error.isUncertain ? paragraph("warning", "The response was lost. Checking the key…") : errorMessage(error),
+      !error.isUncertain && isOutage(error) && paragraph("warning", "Nothing was written."),
     );
     if (openCard === card && card.id === "new" && error.isUncertain) follow(card, attempt.id);
     else refresh($("record"));
@@ -121,7 +122,7 @@ function save(card, force) {
   const {info, editor, form, value, end} = card,
     text = editor.content(),
     ttl = info.record ? "" : form.ttl.value.trim();
-  const warn = message => setChildren(card.outcome, paragraph("warning", message));
+  const warn = message => setChildren(card.outcome, paragraph("warning hint", message));
   if (info.record && text === value.text) return warn("Nothing was saved, because the value is unchanged.");
   if (end?.hadLease && !ttl) {
     form.ttl.focus();
@@ -224,7 +225,7 @@ function valuePane(card) {
 }
 
 // Runs `rebuild`, and keeps the focus, and the scroll positions in the history.
-function keepPlace(card, rebuild) {
+function keepFocusAndScroll(card, rebuild) {
   const findScrollers = () => [...card.historyPane.querySelectorAll(".versions, .diff")];
   const offsets = findScrollers().map(({scrollLeft, scrollTop}) => ({left: scrollLeft, top: scrollTop}));
   const hadFocus = $("record").contains(document.activeElement);
@@ -247,7 +248,7 @@ async function loadHistory(card) {
     card.needsHistory = true;
     return errorMessage(error);
   });
-  keepPlace(card, () => setChildren(card.historyPane, view));
+  keepFocusAndScroll(card, () => setChildren(card.historyPane, view));
   card.isLoadingHistory = false;
 }
 
@@ -303,7 +304,7 @@ function showCard(card, info) {
 
 function replaceCard(card, info) {
   const position = card.editor.position();
-  keepPlace(card, () => {
+  keepFocusAndScroll(card, () => {
     showCard(card, info);
     if (position) card.editor.moveTo(position, false);
   });
@@ -314,30 +315,27 @@ function showEnd(card, info, cause) {
   card.end = {cause, hadLease: Boolean(card.info.record.lease)};
   card.info = info;
   card.form.element.hidden = !info.may_write;
-  if (card.deleteButton) keepPlace(card, () => card.deleteButton.remove());
+  if (card.deleteButton) keepFocusAndScroll(card, () => card.deleteButton.remove());
   card.needsHistory = true;
-}
-
-// A message belongs to the state in which the first read after it has found the key.
-function dropOldOutcome(card, info) {
-  if ((card.outcomeRevision ?? revisionOf(info)) !== revisionOf(info)) setChildren(card.outcome);
-  card.outcomeRevision = revisionOf(info);
 }
 
 function updateCard(card, info, endCause) {
   if (card.isWriting) return;
-  dropOldOutcome(card, info);
   if (!card.info) return showCard(card, info);
   if (card.unanswered && !info.staleness) {
     const note = checkWrite(card.unanswered, info, endCause ?? card.end?.cause),
       successText = `${SUCCESS_TEXTS[card.unanswered.operation]} The response was lost, but the key shows it.`;
     if (!note) return finishWrite(card, card.unanswered, successText);
     refreshChildren(card.outcome, note);
+    // The write can no longer be applied, so a later change is not its result.
+    if (revisionOf(info) !== card.unanswered.revision) card.unanswered = null;
   }
   if (card.id === "new") return;
 
   const isEdited = card.editor.hasEdits();
   if (revisionOf(info) !== revisionOf(card.info)) {
+    // A success or a hint is about the old state. A failure stays, because on a busy key the user would miss it.
+    card.outcome.querySelector(".ok, .hint")?.remove();
     if (!info.record && (isEdited || hasEndedWithLease(endCause))) showEnd(card, info, endCause);
     else if (!isEdited) return replaceCard(card, info);
   }

@@ -1,4 +1,4 @@
-// The URL fragment, which holds the whole state of a view, so that a link, a reload and the Back button restore it.
+// The URL fragment, which says what a view shows, so that a link, a reload and the Back button restore it.
 //
 //   #keys?key=/config/limits             a key, with its parent folder in the list
 //   #keys?prefix=/config/                a folder
@@ -66,13 +66,10 @@ export function parseRoute(hash) {
 export const currentRoute = () => parseRoute(location.hash);
 export const listOptions = ({query}) => ({search: query.search, in: query.in, deleted: query.deleted});
 
-// The link to Keys leads back to where the user has left that view.
-export const keysLink = document.querySelector("nav a[href='#keys']");
-
 // Changes options of the current view, without a new entry in the browser's history.
 export function replaceRoute(options) {
   const {view, folder, key, query} = currentRoute(),
     hash = viewHref(view, folder, key, {...query, ...options});
   if (hash !== location.hash) history.replaceState(history.state, "", hash);
-  if (view === "keys") keysLink.hash = hash;
+  document.querySelector("nav [aria-current]").hash = hash;
 }

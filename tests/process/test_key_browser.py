@@ -611,7 +611,7 @@ def test_changes_list_a_large_revision_and_link_to_the_current_value(page, store
     visit(page, "/mass/", "000")
     editor(page).wait_for()
     page.goto(f"{page.url.partition('#')[0]}#changes?prefix=/mass/")
-    expect(page.locator("#following")).to_have_text("The latest 100 retained changes.")
+    expect(page.locator("#following")).to_have_text("The latest 100 changes.")
     deletes = page.locator("#events .problem")
     store.txn(when().then(Keys("/mass/100", "/mass/140").delete()))
     expect(deletes).to_have_count(40)

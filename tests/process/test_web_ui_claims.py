@@ -139,9 +139,12 @@ def test_views_of_the_history_say_how_far_back_it_reaches(page, address, store):
     store.put("/compacted/a", 1)
     store.delete("/compacted/a")
     revision = store.put("/other", 1).revision
+    page.goto(f"{address}#changes?prefix=/compacted/")
+    expect(page.locator("#following")).to_have_text("All 2 changes.")
     store.compact(revision)
     start = re.compile(rf"The history starts after revision {revision}, written \d{{4}}-\d\d-\d\d \d\d:")
     for view, selector in (
+        ("changes?prefix=/compacted/", "#view-changes"),
         ("changes?prefix=/compacted/a", "#view-changes"),
         ("keys?key=/compacted/a", "#record"),
         ("keys?prefix=/compacted/&deleted=true", "#listed"),
@@ -175,6 +178,18 @@ def test_lost_delete_is_not_credited_with_the_end_of_a_lease(page, address, stor
     page.route("**/delete?*", lambda route: (store.lease_revoke(lease), route.abort()), times=1)
     click(page, "Delete")
     expect(page.get_by_role("alert")).to_contain_text("the key has ended with its lease")
+
+
+def test_lost_delete_is_not_credited_with_a_later_delete(page, address, store):
+    store.put("/lost/later", 1)
+    page.goto(f"{address}#keys?key=/lost/later")
+    page.on("dialog", lambda dialog: dialog.accept())
+    page.route("**/delete?*", lambda route: (store.put("/lost/later", 2), route.abort()), times=1)
+    click(page, "Delete")
+    expect(page.get_by_role("alert")).to_contain_text("another client has changed the key")
+    store.delete("/lost/later")
+    expect(page.locator(".details")).to_have_text("This key does not exist.")
+    assert "Deleted. The response" not in page.locator("#record").inner_text()
 
 
 def test_save_import_and_undo_work_across_a_change_of_leader(page, address, cluster, store, tmp_path):
@@ -222,7 +237,7 @@ def test_error_of_an_outage_ends_with_it(page, address, cluster, store):
     expect(page.get_by_role("alert").locator(".problem")).to_be_visible()
     cluster.restart(*cluster.nodes)
     expect(page.get_by_role("alert")).to_have_text(
-        re.compile(r"^The request failed at .*responds now, so try again\.$")
+        re.compile(r"^The cluster was unavailable at .*Nothing was written\.$")
     )
     click(page, "Save")
     expect(page.get_by_role("alert")).to_have_text("Saved.")

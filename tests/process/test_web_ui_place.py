@@ -60,6 +60,17 @@ def test_refresh_keeps_the_focus_on_one_of_several_equal_links(page, address, st
     expect(last_link).to_be_focused()
 
 
+def test_refresh_keeps_the_focus_on_a_key_of_a_lease(page, address, store):
+    lease = store.lease_grant(HOUR_MS)
+    store.put("/attached/b", 1, lease=lease)
+    page.goto(f"{address}#leases?lease={lease}")
+    link = page.get_by_role("link", name="/attached/b")
+    link.focus()
+    store.put("/attached/a", 1, lease=lease)
+    expect(page.get_by_role("link", name="/attached/a")).to_be_visible()
+    expect(link).to_be_focused()
+
+
 def test_change_of_the_open_key_keeps_the_focus(page, address, store):
     first_revision = store.put("/focus/key", 1).revision
     page.goto(f"{address}#keys?key=/focus/key")
@@ -159,6 +170,25 @@ def test_back_returns_to_the_same_rows_of_changes(page, address, store):
     click(page, "Resume")
     expect(page.locator("#events a").first).to_have_text("/rows/newer")
 
+    # This poll arrives during a click, and has more changes than a page.
+    link = page.get_by_role("link", name="/rows/149")
+    link.hover()
+    with page.expect_response(lambda response: "/changes?" in response.url and "/rows/burst" in response.text()):
+        page.mouse.down()
+        store.put_many({f"/rows/burst/{number}": 1 for number in range(120)})
+    page.mouse.up()
+    expect(page.locator("#record h2")).to_have_text("/rows/149")
+    with page.expect_response("**/key?*"):
+        store.put("/rows/149", 2)
+    page.go_back()
+    expect(link).to_be_focused()
+
+    follow_link(page, "Locks")
+    follow_link(page, "Changes")
+    expect(page.get_by_label("Watch prefix")).to_have_value("/rows/")
+    store.put("/rows/newest", 1)
+    expect(page.locator("#events a").first).to_have_text("/rows/newest")
+
 
 def test_back_returns_to_the_same_rows_of_leases(page, address, store):
     last_lease = [store.lease_grant(HOUR_MS) for _ in range(40)][-1]
@@ -212,6 +242,17 @@ def test_message_ends_when_its_key_changes(page, address, store):
     store.put("/messages/a", 3)
     expect(editor(page)).to_have_value("3")
     assert alert.all_inner_texts() in ([], [""])
+
+
+def test_failure_of_a_write_outlasts_changes_of_a_busy_key(page, address, store):
+    store.put("/messages/busy", 1)
+    page.goto(f"{address}#keys?key=/messages/busy")
+    page.on("dialog", lambda dialog: (store.put("/messages/busy", 2), dialog.accept()))
+    click(page, "Delete")
+    expect(editor(page)).to_have_value("2")
+    store.put("/messages/busy", 3)
+    expect(editor(page)).to_have_value("3")
+    expect(page.get_by_role("alert")).to_contain_text("nothing was written")
 
 
 def test_banners_leave_the_tabs_in_a_narrow_window(page, address):
