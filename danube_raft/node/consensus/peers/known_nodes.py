@@ -26,6 +26,7 @@ from collections.abc import Callable
 
 from danube_raft.config import NEVER, is_same_address, normalize_address
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.peers.boot_table import BootTable, PeerBoot
 from danube_raft.node.consensus.peers.routes import Routes
 from danube_raft.node.handler import LINKS, FromPeer, SetPeers
 from danube_raft.node.readiness import too_old_reason
@@ -96,10 +97,7 @@ class KnownNodes(Collaborator):
 
         self._last_message_at: dict[int, int] = {}
         self._last_two_way_contact_at: dict[int, int] = {}
-        self.admitted_boots: dict[int, tuple[int, int]] = {}
-        """By node ID: the epoch and nonce of the boot whose messages are accepted, until the address changes."""
-        self.too_old_ids: set[int] = set()
-        """The nodes that have last responded with a release before 0.11.0."""
+        self.boots = BootTable()
 
     # ---------------------------------------------------------------- identities and addresses
 
@@ -168,9 +166,8 @@ class KnownNodes(Collaborator):
         if is_same_address(address, self.configured_address(node_id)):
             self._revert_unconfirmed_addresses({node_id})
 
-    def record_admitted_boot(self, node_id: int, epoch: int, nonce: int) -> None:
-        """Accept the messages of this boot. The node has its data, even if another node has responded in its place."""
-        self.admitted_boots[node_id] = (epoch, nonce)
+    def refute_data_loss(self, node_id: int) -> None:
+        """Record that the node has its data, even if another node has responded in its place."""
         address = normalize_address(self.addresses[node_id])
         if self._node_id_by_address.get(address, node_id) != node_id:
             del self._node_id_by_address[address]
@@ -200,15 +197,19 @@ class KnownNodes(Collaborator):
             self._joining_members = joining_members
             self._have_peers_changed = True
 
-    def record_release(self, node_id: int, *, is_too_old: bool) -> None:
-        """Record whether the node that has responded at the address of `node_id` is too old."""
-        if is_too_old == (node_id in self.too_old_ids):
-            return
-        self.too_old_ids ^= {node_id}
-        self._have_peers_changed = True
-        if is_too_old:
-            self.admitted_boots.pop(node_id, None)
-            log.error("%s", too_old_reason(self.describe_node(node_id)).text)
+    def record_responder(self, node_id: int, boot: PeerBoot) -> None:
+        """Record the boot that has responded at the address of `node_id`. Its release decides on the link."""
+        was_too_old = self.boots.responder(node_id).is_too_old
+        self.boots.record_responder(node_id, boot)
+        if boot.is_too_old != was_too_old:
+            self._have_peers_changed = True
+            if boot.is_too_old:
+                log.error("%s", too_old_reason(self.describe_node(node_id)).text)
+
+    @property
+    def too_old_ids(self) -> set[int]:
+        """The nodes that have last responded with a release that cannot work with this one."""
+        return {node_id for node_id in self.addresses if self.boots.responder(node_id).is_too_old}
 
     def update_links(self, core: Core, now: int) -> None:
         """Send the peers to the links if any address has changed."""
@@ -249,7 +250,7 @@ class KnownNodes(Collaborator):
         link_addresses = {
             node_id: self.routes.choose(address)
             for node_id, address in self.addresses.items()
-            if node_id not in self.too_old_ids
+            if not self.boots.responder(node_id).is_too_old
         }
         if link_addresses != self._link_addresses:
             self._link_addresses = link_addresses
@@ -275,10 +276,6 @@ class KnownNodes(Collaborator):
         addresses = {node_id: address for node_id, (address, _) in self._former_members.items()} | known_addresses
         addresses.pop(self._identity.node_id, None)
         self._public_keys = {node_id: self._public_keys[node_id] for node_id in addresses}
-        # A boot is admitted only for the address at which it has responded.
-        for node_id, _ in self.addresses.items() - addresses.items():
-            self.admitted_boots.pop(node_id, None)
-        self.too_old_ids.intersection_update(addresses)
         self.addresses = addresses
 
     def next_timer(self, core: Core) -> int:  # noqa: ARG002
@@ -307,7 +304,7 @@ class KnownNodes(Collaborator):
     ) -> bool:
         """Whether a message is addressed to this node and comes from a known node. If so, record the contact.
 
-        `admit_boot` decides on a boot that is not in `admitted_boots`.
+        `admit_boot` decides on a boot that is not admitted yet.
         """
         identity = self._identity
         header = incoming.header
@@ -323,8 +320,7 @@ class KnownNodes(Collaborator):
             self._counters["peer_messages_refused"] += 1
             return False
 
-        is_admitted_boot = self.admitted_boots.get(header.sender) == (header.boot_epoch, header.boot_nonce)
-        if not (is_admitted_boot or admit_boot(core, incoming, now)):
+        if not (self.boots.is_admitted(header, self.addresses[header.sender]) or admit_boot(core, incoming, now)):
             return False
 
         self._last_message_at[header.sender] = now

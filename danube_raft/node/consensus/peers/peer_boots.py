@@ -13,7 +13,7 @@ configuration changes that address. A copy therefore has no effect, whatever its
   copy, which may lack votes and acknowledged entries. LaterBoot makes it take a new ID.
 - A query reply does not authenticate the node ID, so only a message over a link raises the known epoch.
 
-`copy_check.py` is the other side, which makes a copy exit.
+`boot_table.py` enforces the invariant. `copy_check.py` is the other side, which makes a copy exit.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from danube_raft.config import NEVER, is_same_address
 from danube_raft.errors import RaftStateLost
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.peers.address_queries import AddressQueries
+from danube_raft.node.consensus.peers.boot_table import Admission, PeerBoot
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes
 from danube_raft.node.handler import FromPeer
 from danube_raft.raft.core import Core
@@ -39,17 +39,6 @@ INQUIRY_TTL_MS = 6_000
 """How long the queries continue after the last sign of an unknown boot. It exceeds the query intervals of discovery."""
 
 log = logging.getLogger("danube_raft.members")
-
-
-class _PeerBoot(NamedTuple):
-    """A boot of another node, and the Raft address for which it has responded."""
-
-    epoch: int = 0
-    nonce: int = 0
-    address: str = ""
-
-    def has_sent(self, header: peer.Header) -> bool:
-        return (self.epoch, self.nonce) == (header.boot_epoch, header.boot_nonce)
 
 
 @dataclass(slots=True)
@@ -67,7 +56,7 @@ class _Inquiry:
 
 @dataclass
 class PeerBoots(Collaborator):
-    """Maintains `KnownNodes.admitted_boots`. `_process_deferred` gets the messages that have waited for a query."""
+    """Queries unknown boots for `KnownNodes.boots`. `_process_deferred` gets the messages that have waited for a query."""
 
     _state: ConsensusState
     _nodes: KnownNodes
@@ -76,10 +65,7 @@ class PeerBoots(Collaborator):
 
     def __post_init__(self) -> None:
         self.member_messages = {peer.LaterBoot: self._on_later_boot}
-        self._responders: dict[int, _PeerBoot] = {}
-        """By node ID: the boot that last responded at the node's address."""
-        self._latest_boots: dict[int, _PeerBoot] = {}
-        """By node ID: the boot that was admitted last."""
+        self._boots = self._nodes.boots
         self._inquiries: dict[int, _Inquiry] = {}
         self._logged_copies: dict[int, tuple[int, int]] = {}
         """By node ID: the boot epoch and nonce of the copy that was logged last."""
@@ -94,32 +80,29 @@ class PeerBoots(Collaborator):
         node_id = incoming.header.sender
         if node_id not in self._nodes.addresses:
             return False
-        if not self.is_responder(header):
+        admission = self._boots.admit(header, self._nodes.addresses[node_id])
+        if admission is Admission.ADMITTED:
+            self._nodes.refute_data_loss(node_id)
+            self._state.housekeeping_due_at = now
+        elif admission is Admission.UNKNOWN_BOOT:
             self._inquire(header, now).deferred_messages.append(incoming)
-            return False
-        if node_id in self._nodes.too_old_ids:
+        else:
             self._state.counters["peer_messages_refused"] += 1
-            return False
+            if admission is Admission.OLD_COPY:
+                self._notify_old_copy(core, node_id)
+        return admission is Admission.ADMITTED
 
-        boot = self._responders[node_id]
-        latest_boot = self._latest_boots.get(node_id, _PeerBoot())
-        is_old_copy = boot.epoch <= latest_boot.epoch and not latest_boot.has_sent(header)
-        if is_old_copy:
-            self._state.counters["peer_messages_refused"] += 1
-            # If the later boot ran elsewhere, it may have been the copy. Only a leader has a quorum for its view.
-            if boot.address == latest_boot.address or core.role == "leader":
-                self._state.send(node_id, peer.LaterBoot(max(latest_boot.epoch, boot.epoch + 1)))
-            return False
-
-        self._latest_boots[node_id] = boot
-        self._nodes.record_admitted_boot(node_id, boot.epoch, boot.nonce)
-        self._state.housekeeping_due_at = now
-        return True
+    def _notify_old_copy(self, core: Core, node_id: int) -> None:
+        boot = self._boots.responder(node_id)
+        later_boot = self._boots.last_admitted(node_id)
+        # If the later boot ran elsewhere, it may have been the copy. Only a leader has a quorum for its view.
+        if boot.address == later_boot.address or core.role == "leader":
+            self._state.send(node_id, peer.LaterBoot(max(later_boot.epoch, boot.epoch + 1)))
 
     def is_responder(self, header: peer.Header) -> bool:
         """Whether the sender is the boot that last responded at the address of its node ID."""
-        boot = self._responders.get(header.sender)
-        return boot is not None and boot.has_sent(header) and boot.address == self._nodes.addresses.get(header.sender)
+        address = self._nodes.addresses.get(header.sender)
+        return address is not None and self._boots.is_responder(header, address)
 
     def request_address(self, header: peer.Header, address: str, now: int) -> bool:
         """Whether the sender may use `address` under its node ID. If not, a later request may succeed."""
@@ -127,7 +110,7 @@ class PeerBoots(Collaborator):
         config = self._state.config
         if self._nodes.addresses.get(node_id, address) == address:
             return True
-        if self._responders.get(node_id, _PeerBoot()).has_sent(header):
+        if self._boots.responder(node_id).has_sent(header):
             return True
 
         inquiry = self._inquire(header, now)
@@ -153,9 +136,8 @@ class PeerBoots(Collaborator):
         address = nodes.addresses[node_id]
         configured_address = nodes.configured_address(node_id)
         if is_same_address(dialed_address, nodes.routes.choose(address)):
-            boot = _PeerBoot(header.boot_epoch, header.boot_nonce, address)
-            self._responders[node_id] = boot
-            nodes.record_release(node_id, is_too_old=info.is_too_old)
+            boot = PeerBoot(header.boot_epoch, header.boot_nonce, address, info.is_too_old)
+            nodes.record_responder(node_id, boot)
             if inquiry := self._inquiries.pop(node_id, None):
                 self._finish_inquiry(inquiry, boot, now)
         elif (
@@ -199,7 +181,7 @@ class PeerBoots(Collaborator):
         for target_address in sorted({address, self._nodes.configured_address(node_id)} - {""}):
             self._queries.identify_boot(target_address)
 
-    def _finish_inquiry(self, inquiry: _Inquiry, responder: _PeerBoot, now: int) -> None:
+    def _finish_inquiry(self, inquiry: _Inquiry, responder: PeerBoot, now: int) -> None:
         header = inquiry.header
         # A message with an earlier epoch may only have been delayed beyond a restart.
         is_copy = header.boot_epoch >= responder.epoch and not responder.has_sent(header)
