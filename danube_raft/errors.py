@@ -21,7 +21,7 @@
         │   └── DiskFull
         ├── ConfigInvalid
         │   └── DataDirCopied
-        └── PortInUse, DataDirInUse, NewerFormat, CrashLoop
+        └── PortInUse, DataDirInUse, NewerFormat, EdgeLost, CrashLoop
 
 On the wire, an error consists of a stable code, a message that states the problem and the remedy, and details. Codes
 below 100 are `Rejected`, codes from 100 to 149 are `Uncertain`, and codes from 150 are `Fatal`. Low-level exceptions
@@ -38,6 +38,8 @@ class DanubeRaftError(Exception):
 
     code: ClassVar[int] = 0
     """The stable error code in the client protocol."""
+    remedy: str = ""
+    """The advice with which the message of a `Fatal` ends, if the error names it separately."""
 
     def __init__(self, message: str = "", details: Any = None) -> None:
         super().__init__(message)
@@ -213,6 +215,10 @@ class Fatal(DanubeRaftError):
     exit_code: ClassVar[int] = 1
     """The exit code of a node that stops with this error."""
 
+    def __init__(self, message: str = "", details: Any = None, *, remedy: str = "") -> None:
+        super().__init__(f"{message}; {remedy}" if remedy else message, details)
+        self.remedy = remedy
+
 
 class Corrupt(Fatal):
     """Stored data is corrupt."""
@@ -330,6 +336,12 @@ class NewerFormat(Fatal):
 
     code = 156
     exit_code = 14
+
+
+class EdgeLost(Fatal):
+    """A process of a node has lost its connection to another, usually because that one has exited."""
+
+    code = 167
 
 
 class CrashLoop(Fatal):

@@ -329,8 +329,8 @@ class Config:
         doc="Time without progress after which the supervisor kills the consensus process. Waiting for the disk does "
             "not count.")
     kv_stuck_ms: int = setting(SUPERVISION, 10_000, low=500, high=600_000,
-        doc="Time without progress after which the supervisor kills the kv-server process. Waiting for the disk does "
-            "not count.")
+        doc="Time without progress after which the supervisor kills the kv-server or the etcd port's process. "
+            "Waiting for the disk does not count.")
     log_stuck_ms: int = setting(SUPERVISION, 15_000, low=500, high=600_000,
         doc="Time without progress after which the supervisor kills the log-writer process. Waiting for the disk does "
             "not count.")

@@ -119,7 +119,7 @@ def run(process_name: str, boot: Boot) -> int:
             raise
         handler.close()
     except Fatal as error:
-        endpoints[SUPERVISOR].send([FailureReport(error.code, error.message)])
+        endpoints[SUPERVISOR].send([FailureReport(error.code, error.message, error.remedy)])
         return error.exit_code
     except Exception as error:  # noqa: BLE001 -- the process exits
         exit_if_out_of_memory(error)

@@ -26,6 +26,7 @@ from dataclasses import replace
 from math import ceil
 
 from danube_raft.config import MIB, Config
+from danube_raft.node.readiness import Reason
 from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire.limits import MAX_QUOTA_BYTES
 
@@ -139,9 +140,7 @@ def fit_settings_to_memory(config: Config, limit: MemoryLimit | None) -> Config:
     return replace(config, history_max_bytes=min(config.history_max_bytes, max_history_bytes), **sizes)
 
 
-def describe_oversized_quota(
-    quota_bytes: int, store_bytes: int, limit_bytes: int, limit_source: str
-) -> tuple[str, str] | None:
+def describe_oversized_quota(quota_bytes: int, store_bytes: int, limit_bytes: int, limit_source: str) -> Reason | None:
     """Return a finding and its remedy if no store can reach the quota within the memory limit."""
     store_mib = largest_store_bytes(limit_bytes) // MIB
     if quota_bytes <= store_mib * MIB or quota_bytes == MAX_QUOTA_BYTES:
@@ -155,4 +154,4 @@ def describe_oversized_quota(
     # A lower quota does not help a store that already fills the memory.
     if store_bytes < store_mib * MIB:
         remedy += f", or run `danube-raft quota set {store_mib}MiB`"
-    return finding, remedy
+    return Reason(finding, remedy)

@@ -112,7 +112,7 @@ def load_native_or_etcd_snapshot(
                 machine,
                 has_etcd_format=True,
                 unsupported=etcd_file.unsupported,
-                warnings=etcd_file.warnings,
+                warnings=tuple(warning.text for warning in etcd_file.warnings),
                 unsupported_keys=etcd_file.unsupported_keys,
                 has_native_origin=etcd_file.has_native_origin,
                 etcd_member_ids=etcd_file.member_ids,

@@ -558,6 +558,7 @@ class FailureReport(NamedTuple):
 
     code: int
     message: str
+    remedy: str = ""
 
 
 class SupervisorReport(NamedTuple):

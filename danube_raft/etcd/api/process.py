@@ -78,7 +78,7 @@ def serve(boot: Boot) -> int:
         with asyncio.Runner(loop_factory=partial(asyncio.SelectorEventLoop, selector)) as runner:
             runner.run(_run(boot, supervisor_edge, selector))
     except DanubeRaftError as error:
-        supervisor_edge.send([FailureReport(error.code, error.message)])
+        supervisor_edge.send([FailureReport(error.code, error.message, error.remedy)])
         return 1
     finally:
         supervisor_edge.close()

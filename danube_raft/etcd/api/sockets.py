@@ -57,8 +57,9 @@ async def listen_on_urls(
                 is_local=urls[0].is_local,
             )
         except OSError as error:
-            remedy = "; free the port" if error.errno == errno.EADDRINUSE else f"; check {setting_name}"
-            raise PortInUse(f"cannot listen on {urls[0].text} for etcd clients: {error.strerror}{remedy}") from None
+            remedy = "free the port" if error.errno == errno.EADDRINUSE else f"check {setting_name}"
+            cause = f"cannot listen on {urls[0].text} for etcd clients: {error.strerror}"
+            raise PortInUse(cause, remedy=remedy) from None
 
         bound_urls += [
             url.text if is_unix else f"{url.advertised_form.rpartition(':')[0]}:{bound_socket.getsockname()[1]}"

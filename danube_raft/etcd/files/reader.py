@@ -18,6 +18,7 @@ from __future__ import annotations
 import fcntl
 import re
 from collections.abc import Callable, Iterable, Mapping
+from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat
@@ -47,13 +48,27 @@ PUT_OVERHEAD_BYTES: Final = 128
 """An upper bound of what a put counts against `max_request_bytes` besides its key and value."""
 MAX_KEYS_IN_WARNINGS: Final = 10
 """Maximum number of oversized keys that the warnings name."""
-LOST_LEASE_WARNING: Final = "is rewritten without its lease, which etcd has lost"
-NO_CHECKSUM_WARNING: Final = (
+_NO_CHECKSUM_TEXT: Final = (
     "the file has no checksum, so it is the database of one etcd member. It may lack acknowledged writes "
     "even after a clean shutdown, because other members may have continued without it, and after a crash "
     "its last writes are only in the WAL. Use `etcdctl snapshot save`, or stop all members cleanly and "
     "use the file for which `danube-raft snapshot status` shows the highest index"
 )
+
+
+class WarningCode(Enum):
+    """The warnings that do not apply to every source of a file."""
+
+    NO_CHECKSUM = auto()
+    LOST_LEASE = auto()
+    OTHER = auto()
+
+
+class FileWarning(NamedTuple):
+    """What the operator should know about a file."""
+
+    text: str
+    code: WarningCode
 
 
 class EtcdFile(NamedTuple):
@@ -67,7 +82,7 @@ class EtcdFile(NamedTuple):
     """Empty: the file has no checksum."""
     unsupported: tuple[str, ...]
     """The keys, users, roles and permissions that the machine lacks, each with the reason."""
-    warnings: tuple[str, ...]
+    warnings: tuple[FileWarning, ...]
     unsupported_keys: frozenset[bytes]
     has_native_origin: bool
     """Whether danube-raft wrote the file, or a snapshot from which its etcd was restored."""
@@ -184,7 +199,7 @@ class _MachineBuilder:
 
         self._unsupported_reasons: list[str] = []
         self._unsupported_keys: frozenset[bytes] = frozenset()
-        self._warnings: list[str] = []
+        self._warnings: list[FileWarning] = []
 
     def build(self, feature_level: int) -> EtcdFile:
         file = self._file
@@ -243,14 +258,14 @@ class _MachineBuilder:
 
     def _warn_about_file_integrity(self) -> None:
         if not self._file.sha256:
-            self._warnings.append(NO_CHECKSUM_WARNING)
+            self._warn(_NO_CHECKSUM_TEXT, WarningCode.NO_CHECKSUM)
         if not self._file.has_both_meta_pages:
-            self._warnings.append("one meta page is corrupt, so etcd's last commit may be missing")
+            self._warn("one meta page is corrupt, so etcd's last commit may be missing")
 
     def _warn_about_unusable_passwords(self, accounts: Accounts) -> None:
         for name, account in accounts.by_name.items():
             if account.password_hash and not is_usable(account.password_hash):
-                self._warnings.append(
+                self._warn(
                     f"user {quote_name(name.encode())} cannot log in, because its password hash is not bcrypt with a "
                     f"cost of at most {MAX_BCRYPT_COST}; set a new password with `danube-raft user password set`"
                 )
@@ -266,9 +281,7 @@ class _MachineBuilder:
         self._unsupported_keys = frozenset(reader.unsupported_reasons)
         skipped_count = reader.skipped_version_count - len(reader.unsupported_reasons)
         if skipped_count:
-            self._warnings.append(
-                f"the history lacks past versions of oversized or reserved keys: {skipped_count} in all"
-            )
+            self._warn(f"the history lacks past versions of oversized or reserved keys: {skipped_count} in all")
         return history
 
     def _apply_etcd_compact_revision(self, etcd_compact_revision: int) -> None:
@@ -314,6 +327,9 @@ class _MachineBuilder:
                 lease.private = saved_lease.is_private_to(key_bytes(min(lease.keys)))
         self._machine.leases = Leases.restore(self._supplement.next_lease_id, list(leases.values()))
 
+    def _warn(self, text: str, code: WarningCode = WarningCode.OTHER) -> None:
+        self._warnings.append(FileWarning(text, code))
+
     def _repair_reserved_and_leased_keys(
         self, users: Mapping[str, User | None], leases: Mapping[int, LeaseState]
     ) -> None:
@@ -323,7 +339,8 @@ class _MachineBuilder:
         for key, record in history.records.items():
             if record[LEASE] and record[LEASE] not in leases:
                 repaired_values[key] = record[VALUE]
-                self._warnings.append(f"key {quote_name(key_bytes(key))} {LOST_LEASE_WARNING}")
+                text = f"key {quote_name(key_bytes(key))} is rewritten without its lease, which etcd has lost"
+                self._warn(text, WarningCode.LOST_LEASE)
 
         for name, last_id in self._supplement.counters:
             counter = history.records.get(COUNTERS_PREFIX + name)
@@ -357,6 +374,6 @@ class _MachineBuilder:
         history = self._machine.history
         shrink_history(history, self._max_state_bytes - (machine.memory_bytes - history.state_bytes))
         if history.compaction_revision > compaction_revision:
-            self._warnings.append(
+            self._warn(
                 f"etcd's whole history does not fit in memory, and is kept from revision {history.compaction_revision}"
             )

@@ -17,8 +17,8 @@ from danube_raft import errors
 from danube_raft.config import MIB
 from danube_raft.errors import ConfigInvalid, DiskFull, Fatal, OutOfMemory
 from danube_raft.etcd.files.reader import (
-    NO_CHECKSUM_WARNING,
     EtcdFile,
+    WarningCode,
     list_large_value_warnings,
     read_etcd_file,
     shortened_key_hint,
@@ -127,9 +127,13 @@ def apply_quota(task: ConversionTask, machine: Machine) -> str:
     )
 
 
-def list_warnings(task: ConversionTask, etcd_file: EtcdFile) -> list[str]:
+def list_warnings(task: ConversionTask, etcd_file: EtcdFile, is_etcd_running: bool = False) -> list[str]:
     """Return what the operator should know about the converted state."""
-    warnings = [warning for warning in etcd_file.warnings if warning != NO_CHECKSUM_WARNING]
+    omitted_codes = {WarningCode.NO_CHECKSUM}
+    if is_etcd_running:
+        # It revokes leases between the reading of the keys and the reading of the leases.
+        omitted_codes.add(WarningCode.LOST_LEASE)
+    warnings = [warning.text for warning in etcd_file.warnings if warning.code not in omitted_codes]
     return warnings + list_large_value_warnings(etcd_file.machine, task.max_request_bytes)
 
 

@@ -19,7 +19,7 @@ from danube_raft.errors import ConfigInvalid, Corrupt, Fatal, OutOfMemory
 from danube_raft.etcd.files.completeness import decide_completeness, find_unconvertible_state
 from danube_raft.etcd.files.live_reader import LiveBoltReader
 from danube_raft.etcd.files.member_dir import MemberDirReport, inspect_member_dir
-from danube_raft.etcd.files.reader import LOST_LEASE_WARNING, measure_etcd_file
+from danube_raft.etcd.files.reader import measure_etcd_file
 from danube_raft.etcd.swap.converter import ConversionTask, apply_quota, list_serving_obstacles, list_warnings
 from danube_raft.etcd.swap.handler import check_member_count, expected_members
 from danube_raft.etcd.swap.phase import create_offer
@@ -112,18 +112,14 @@ def _measure(task: ConversionTask, limit: MemoryLimit | None, is_etcd_running: b
     if quota_warning := apply_quota(task, machine):
         obstacles.append(ConfigInvalid(quota_warning))
 
-    # A running etcd revokes leases between the reading of the keys and the reading of the leases.
-    warnings = [
-        warning
-        for warning in list_warnings(task, etcd_file)
-        if not (is_etcd_running and warning.endswith(LOST_LEASE_WARNING))
-    ]
+    warnings = list_warnings(task, etcd_file, is_etcd_running)
 
     quota_bytes = machine.quota_bytes
     store_bytes = machine.memory_bytes
-    if limit and (found := describe_oversized_quota(quota_bytes, store_bytes, limit.limit_bytes, limit.source)):
+    if limit and (reason := describe_oversized_quota(quota_bytes, store_bytes, limit.limit_bytes, limit.source)):
         # The node's own remedy names a command that works only after the swap.
-        warnings.append(f"{found[0]}. A full quota needs {required_memory_bytes(quota_bytes) // MIB} MiB of memory")
+        required_mib = required_memory_bytes(quota_bytes) // MIB
+        warnings.append(f"{reason.finding}. A full quota needs {required_mib} MiB of memory")
 
     summary = (
         f"{len(machine.history.records)} keys at revision {machine.revision} take {machine.quota_used_bytes // MIB} "

@@ -16,18 +16,21 @@ import signal
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
 
-from danube_raft.errors import DanubeRaftError, Fatal, OutOfMemory, code_name
+from danube_raft.errors import DanubeRaftError, EdgeLost, Fatal, OutOfMemory, code_name, from_wire
 from danube_raft.node.supervisor.view import ProcessView
 from danube_raft.node.system.fork_server import ChildProcess
-from danube_raft.node.transport.local_edge import CONNECTION_LOST_MESSAGE, LocalEdge
+from danube_raft.node.system.signals import STALL_DUMP_SIGNAL
+from danube_raft.node.transport.local_edge import LocalEdge
 from danube_raft.node.transport.loop import drain
-from danube_raft.wire.local import Message
+from danube_raft.wire.local import FailureReport, Message, ProgressReport
 from danube_raft.wire.status import KILLED, OTHER_CAUSE, OUT_OF_MEMORY
 
 EXIT_CODE_WAIT_S = 0.5
 """How long to wait for the exit code, which becomes available shortly after the child's stdin closes."""
 ERROR_REPORT_WAIT_MS = 500
 """How long to wait for the error report that explains why a process exited."""
+STACK_DUMP_WAIT_S = 0.2
+"""Time for a stuck process to print its stacks before it is killed."""
 KILL_WAIT_S = 2.0
 """How long a killed process may take to exit before that is logged."""
 
@@ -56,10 +59,19 @@ class Child:
         self.stdin = process.stdin
         """The supervisor's end of the pipe. POLLERR indicates that the child has closed its end."""
 
-    def drain_messages(self) -> Iterator[Message]:
-        """Yield the pending messages. Kills the process if a frame was lost, because its edge is then unusable."""
+    def drain_messages(self, now: int) -> Iterator[Message]:
+        """Yield the pending messages, after recording progress and errors.
+
+        Kills the process if a frame was lost, because its edge is then unusable.
+        """
         try:
-            yield from drain(self.edge)
+            for message in drain(self.edge):
+                if isinstance(message, ProgressReport):
+                    self.view.record_progress(now, message.activity)
+                elif isinstance(message, FailureReport):
+                    self.error = from_wire(message.code, message.message)
+                    self.error.remedy = message.remedy
+                yield message
         except Fatal as error:
             self.error = self.error or error
             self.process.kill()
@@ -91,6 +103,14 @@ class Child:
         exit_status = f"killed by {signal.Signals(-exit_code).name}" if exit_code < 0 else f"exit code {exit_code}"
         error_suffix = "" if self.error is None else f": {self.error.message}"
         return f"{self.name} (pid {self.process.pid}) terminated: {exit_status}{error_suffix}"
+
+    def dump_stacks(self, now: int) -> str:
+        """Have a stuck process print its stack traces. Returns the reason for its restart."""
+        log.warning("%s (pid %d) is not making progress; dumping its stack traces", self.name, self.process.pid)
+        self.process.send_signal(STALL_DUMP_SIGNAL)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self.process.wait(STACK_DUMP_WAIT_S)
+        return f"{self.name} (pid {self.process.pid}) made no progress for {now - self.view.last_progress_at} ms"
 
     def failure_cause(self) -> str:
         """Return `Restart.cause` for a process that has exited or is stuck."""
@@ -124,8 +144,8 @@ class Child:
 
 
 def is_root_cause(error: DanubeRaftError | None) -> bool:
-    """Whether the error is a root cause. A lost connection, which is only a consequence, is a plain Fatal."""
-    return error is not None and type(error) is not Fatal
+    """Whether the error is a root cause. A lost connection is only a consequence, and a plain Fatal may be."""
+    return error is not None and type(error) not in (Fatal, EdgeLost)
 
 
 def find_root_cause(children: Sequence[Child]) -> Child | None:
@@ -156,4 +176,4 @@ def find_crashed_child(children: Sequence[Child]) -> Child | None:
 def is_lost_connection_the_only_failure(children: Sequence[Child]) -> bool:
     """Whether every process that has failed or exited reported a lost connection, so that no exit explains the loss."""
     errors = [child.error for child in children if child.describe_exit() or child.error]
-    return all(error is not None and error.message == CONNECTION_LOST_MESSAGE for error in errors)
+    return all(isinstance(error, EdgeLost) for error in errors)

@@ -1,7 +1,7 @@
 """Supervises the process that serves the etcd API.
 
-The process is monitored like the three core processes, but if it fails, it is restarted alone. It also survives a
-restart of the core processes, because some etcd clients never reopen a closed watch.
+The process has the watchdog and the backoff of the three core processes, but it is restarted alone, and without a
+limit. It also survives a restart of the core processes, because some etcd clients never reopen a closed watch.
 
 The node is ready only when the etcd port is listening.
 """
@@ -17,17 +17,13 @@ from typing import cast
 from danube_raft import errors
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import ETCD
-from danube_raft.node.readiness import Reason
+from danube_raft.node.readiness import Reason, separate_remedy
 from danube_raft.node.supervisor.child import ERROR_REPORT_WAIT_MS, Child
+from danube_raft.node.supervisor.restarts import STABLE_UPTIME_MS, backoff_ms
 from danube_raft.node.supervisor.view import ProcessView, Restart
 from danube_raft.node.transport.local_edge import LocalEdge
-from danube_raft.wire.local import FailureReport, MetricsReply, MetricsRequest, ProgressReport, Ready, StatusReport
+from danube_raft.wire.local import MetricsReply, MetricsRequest, Ready, StatusReport
 from danube_raft.wire.status import ProcessStatus
-
-RESTART_DELAY_MIN_MS = 200
-MAX_RESTART_DELAY_MS = 10_000
-"""The maximum restart delay. The delay doubles after each failure, and resets once the process was ready this long."""
-WATCHDOG_TIMEOUT_MS = 10_000
 
 log = logging.getLogger("danube_raft.supervisor")
 
@@ -44,7 +40,7 @@ class EtcdProcess:
         self._url = url
         self._child: Child | None = None
         self._next_start_at = 0
-        self._restart_delay_ms = RESTART_DELAY_MIN_MS
+        self._failure_count = 0
         self._ready_at = 0
         self.boot: Boot | None = None
         """The boot parameters for the process; None until the core processes have been started."""
@@ -64,14 +60,14 @@ class EtcdProcess:
         if not self._url or self._ready_at:
             return Reason("")
         if self.failure:
-            # Errors have no field for their remedy, which follows the last semicolon of the message.
-            return Reason(*f"the etcd port is not listening: {self.failure}".rsplit("; ", 1))
+            remedy = "" if self.error is None else self.error.remedy
+            return separate_remedy(f"the etcd port is not listening: {self.failure}", remedy)
         return Reason("the etcd port is not listening yet")
 
-    def monitor(self, now: int, start_child: Callable[[str, Boot, int], Child]) -> Restart | None:
+    def monitor(self, now: int, start_child: Callable[[str, Boot], Child]) -> Restart | None:
         """Start the process if it is not running, and check it for failure. Called about once a second.
 
-        `start_child` spawns a process, given its name, its boot parameters and its watchdog timeout in ms.
+        `start_child` spawns a process, given its name and its boot parameters.
         Returns the scheduled restart if the process has failed.
         """
         if not self._url or self.boot is None:
@@ -79,7 +75,7 @@ class EtcdProcess:
         child = self._child
         if child is None:
             if now >= self._next_start_at:
-                self._child = start_child(ETCD, self.boot, WATCHDOG_TIMEOUT_MS)
+                self._child = start_child(ETCD, self.boot)
             return None
 
         has_exited = child.describe_exit() is not None
@@ -89,31 +85,28 @@ class EtcdProcess:
             child.edge.socket.poll(ERROR_REPORT_WAIT_MS)
             self._receive(child, now)
 
-        reason = child.describe_exit() if has_exited else None
-        if reason is None and child.view.is_stuck(now):
-            reason = f"{ETCD} (pid {child.process.pid}) made no progress for {now - child.view.last_progress_at} ms"
-        if reason is None:
+        if not has_exited and not child.view.is_stuck(now):
             return None
-        restart = Restart(reason, process=ETCD, cause=child.failure_cause(), code=child.restart_code())
+        cause = child.failure_cause()
+        reason = child.describe_exit() or child.dump_stacks(now)
+        restart = Restart(reason, process=ETCD, cause=cause, code=child.restart_code())
         self._schedule_restart(child, reason, now)
         return restart
 
     def _schedule_restart(self, child: Child, reason: str, now: int) -> None:
-        if self._ready_at and now - self._ready_at > MAX_RESTART_DELAY_MS:
-            self._restart_delay_ms = RESTART_DELAY_MIN_MS
-        log.warning("%s; restarting it in %d ms", reason, self._restart_delay_ms)
+        was_stable = self._ready_at and now - self._ready_at > STABLE_UPTIME_MS
+        self._failure_count = 1 if was_stable else self._failure_count + 1
+        delay_ms = backoff_ms(self._failure_count)
+        log.warning("%s; restarting it in %d ms", reason, delay_ms)
         self.failure = reason
         self.error = child.error
-        self._next_start_at = now + self._restart_delay_ms
+        self._next_start_at = now + delay_ms
         self._ready_at = 0
-        self._restart_delay_ms = min(2 * self._restart_delay_ms, MAX_RESTART_DELAY_MS)
         self.kill()
 
     def _receive(self, child: Child, now: int) -> None:
-        for message in child.drain_messages():
-            if isinstance(message, ProgressReport):
-                child.view.record_progress(now)
-            elif isinstance(message, StatusReport):
+        for message in child.drain_messages(now):
+            if isinstance(message, StatusReport):
                 child.view.report = cast("ProcessStatus", message.status)
             elif isinstance(message, Ready):
                 self._ready_at = now
@@ -124,8 +117,6 @@ class EtcdProcess:
                 # If the process has exited, `monitor` determines the cause.
                 with contextlib.suppress(errors.Fatal):
                     child.edge.send([MetricsReply(self._render_metrics())])
-            elif isinstance(message, FailureReport):
-                child.error = errors.from_wire(message.code, message.message)
 
     def stop(self, wait_ms: int) -> None:
         """Give the process up to `wait_ms` to finish in-flight requests, then kill it."""

@@ -28,7 +28,9 @@ from pathlib import Path
 
 from danube_raft import errors
 from danube_raft.config import NEVER, Config
+from danube_raft.node.readiness import SPACE_AVAILABLE
 from danube_raft.storage.disk_space import Ballast
+from danube_raft.wire.status import OTHER_CAUSE
 
 RESTART_DELAY_MS = 50
 MAX_RESTART_DELAY_MS = 5_000
@@ -41,8 +43,6 @@ MAX_STARTUP_FAILURES = 10
 MAX_FAILURES = 50
 """The backoff delays up to this limit total four minutes."""
 
-SPACE_AVAILABLE_REASON = "disk space is available again"
-"""The reason for restarting a read-only node that can accept writes again."""
 DISK_FULL_AGAIN_WINDOW_MS = 60_000
 READ_ONLY_BACKOFF_INITIAL_MS = 1_000
 MAX_READ_ONLY_BACKOFF_MS = 300_000
@@ -72,6 +72,8 @@ class BootOutcome:
     """Whether the supervisor could start all processes."""
     has_served: bool = True
     """Whether the node was ready in this boot or an earlier one, since its supervisor started."""
+    code: str = OTHER_CAUSE
+    """As in `Restart`."""
 
     @property
     def was_stable(self) -> bool:
@@ -154,7 +156,7 @@ class RestartPolicy:
     def next_delay_ms(self, outcome: BootOutcome) -> int:
         """Return the delay in ms before the next start. Raises Fatal if the node must stay down."""
         error = outcome.error
-        if outcome.reason == SPACE_AVAILABLE_REASON:
+        if outcome.code == SPACE_AVAILABLE:
             self._full_disk.leave_read_only(outcome.ended_at)
             return 0
         if isinstance(error, errors.DiskFull):
@@ -181,9 +183,7 @@ class RestartPolicy:
         self.failures += 1
         self._startup_failure_count = 0 if outcome.ready_at else self._startup_failure_count + 1
         self._check_crash_loop(outcome.reason)
-        if self.failures == 1:
-            return 0
-        return min(RESTART_DELAY_MS << (self.failures - 2), MAX_RESTART_DELAY_MS)
+        return backoff_ms(self.failures)
 
     def _check_crash_loop(self, reason: str) -> None:
         if self._startup_failure_count > MAX_STARTUP_FAILURES:
@@ -200,6 +200,14 @@ class RestartPolicy:
         if gap_ms < self._repeat_disk_failure_window_ms:
             cause = f"the disk also failed {gap_ms // 1_000} s earlier"
             raise type(error)(f"{error.message}; {cause}, so the node stays down")
+
+
+def backoff_ms(failure_count: int) -> int:
+    """The delay before the restart of any process, after this many failures without a stable boot."""
+    if failure_count == 1:
+        return 0
+    doublings = min(failure_count - 2, MAX_RESTART_DELAY_MS.bit_length())
+    return min(RESTART_DELAY_MS << doublings, MAX_RESTART_DELAY_MS)
 
 
 def _is_permanent_error(error: errors.DanubeRaftError, outcome: BootOutcome) -> bool:

@@ -46,7 +46,7 @@ from danube_raft.node.supervisor.etcd_process import EtcdProcess
 from danube_raft.node.supervisor.inspector import HostInspector
 from danube_raft.node.supervisor.out_of_memory import OutOfMemoryDetector
 from danube_raft.node.supervisor.outage_responder import explain_disk_wait, reject_requests
-from danube_raft.node.supervisor.restarts import SPACE_AVAILABLE_REASON, BootOutcome, FullDisk, RestartPolicy
+from danube_raft.node.supervisor.restarts import BootOutcome, FullDisk, RestartPolicy
 from danube_raft.node.supervisor.self_watch import SelfWatch
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import DOWN, STOPPING, NodeView, ProcessView, Restart
@@ -56,7 +56,6 @@ from danube_raft.node.system.clocks import Instant, monotonic_ms
 from danube_raft.node.system.fork_server import ChildProcess, ForkServer
 from danube_raft.node.system.memory import SystemMemory
 from danube_raft.node.system.output import child_stderr_fd
-from danube_raft.node.system.signals import STALL_DUMP_SIGNAL
 from danube_raft.node.transport.local_edge import LocalEdge, internal_client_address, ipc_address, open_context
 from danube_raft.node.transport.socket_dir import choose_socket_dir, clear_run_dir, redirect_local_socket
 from danube_raft.storage.data_dir import DataDir
@@ -65,15 +64,12 @@ from danube_raft.wire.local import (
     FailureReport,
     Faults,
     KeyRecipients,
-    ProgressReport,
     Ready,
     StatusReport,
     SupervisorReport,
 )
 from danube_raft.wire.status import OTHER_CAUSE, OUT_OF_MEMORY, ProcessStatus, SupervisorDiagnostics
 
-STACK_DUMP_WAIT_MS = 200
-"""Time for a stuck process to print its stacks before it is killed."""
 PROGRESS_LOG_INTERVAL_MS = 5_000
 """The interval between progress log lines during a long operation."""
 PROGRESS_LOG_DELAY_MS = 2_000
@@ -232,7 +228,10 @@ class Supervisor:
         if reason is None:
             return None
         has_served = self._view.has_served if self._config.has_client_port else self._has_notified_systemd_ready
-        return BootOutcome(reason, self._error, started_at, self._ready_at, monotonic_ms(), has_spawned, has_served)
+        _, _, code = self._failure
+        return BootOutcome(
+            reason, self._error, started_at, self._ready_at, monotonic_ms(), has_spawned, has_served, code
+        )
 
     def _prepare_boot(self) -> Boot:
         self._full_disk.allocate_ballast()
@@ -251,11 +250,11 @@ class Supervisor:
     def _start_core_processes(self, boot: Boot) -> None:
         self._etcd_process.boot = boot
         for name in PROCESSES:
-            self._children.append(self._start_child(name, boot, watchdog_timeouts_ms(self._config)[name]))
+            self._children.append(self._start_child(name, boot))
         self._view.loopback.connect(self._context, internal_client_address(boot.socket_dir), boot.keys)
         self._view.record_start(boot.identity, tuple(child.view for child in self._children))
 
-    def _start_child(self, name: str, boot: Boot, watchdog_timeout_ms: int) -> Child:
+    def _start_child(self, name: str, boot: Boot) -> Child:
         boot_epoch = boot.identity.boot_epoch
         # The etcd process restarts alone, possibly after the directory was removed.
         with contextlib.suppress(OSError):
@@ -267,7 +266,7 @@ class Supervisor:
         except OSError as error:
             edge.close()
             raise errors.Fatal(f"cannot start the {name}: {error.strerror or error}") from None
-        view = ProcessView(name, process.pid, watchdog_timeout_ms, monotonic_ms())
+        view = ProcessView(name, process.pid, watchdog_timeouts_ms(self._config)[name], monotonic_ms())
         if name == CONSENSUS:
             boot = boot._replace(raft_port_fds=tuple(listener.fileno() for listener in self._raft_listeners))
             self._close_raft_listeners()
@@ -323,11 +322,11 @@ class Supervisor:
                     return self._describe_root_cause_exit(exited_child)
             if self._can_leave_read_only(now):
                 self._failure = ("", "", SPACE_AVAILABLE)
-                return SPACE_AVAILABLE_REASON
+                return "disk space is available again"
             stuck_child = next((child for child in self._children if child.view.is_stuck(now)), None)
             if stuck_child is not None:
                 self._failure = (stuck_child.name, stuck_child.failure_cause(), OTHER_CAUSE)
-                return self._dump_stacks(stuck_child, now)
+                return stuck_child.dump_stacks(now)
 
     def _can_leave_read_only(self, now: int) -> bool:
         """Uses the log-writer's measurement, which excludes space that was freed by deleting the store."""
@@ -402,10 +401,8 @@ class Supervisor:
         return any(descriptor in events for descriptor in stop_descriptors)
 
     def _receive(self, child: Child, now: int) -> None:
-        for message in child.drain_messages():
-            if isinstance(message, ProgressReport):
-                child.view.record_progress(now, message.activity)
-            elif isinstance(message, StatusReport):
+        for message in child.drain_messages(now):
+            if isinstance(message, StatusReport):
                 self._view.record_report(child.view, cast("ProcessStatus", message.status), Instant.now())
             elif isinstance(message, Faults):
                 child.view.faults = message
@@ -416,10 +413,8 @@ class Supervisor:
                     self._mark_ready(now)
             elif isinstance(message, KeyRecipients):
                 self._view.key_recipients = message
-            elif isinstance(message, FailureReport):
-                child.error = errors.from_wire(message.code, message.message)
-                if not is_root_cause(self._error):
-                    self._error = child.error
+            elif isinstance(message, FailureReport) and not is_root_cause(self._error):
+                self._error = child.error
 
     def _publish_status(self) -> None:
         """Send status changes to systemd and the kv-server."""
@@ -486,13 +481,6 @@ class Supervisor:
                 f"node_id={self._view.identity.node_id} data_dir={config.data_dir}"
             )
             _print_line(format_message(RESULT, line) if self._embedded else line)
-
-    def _dump_stacks(self, child: Child, now: int) -> str:
-        log.warning("%s (pid %d) is not making progress; dumping its stack traces", child.name, child.process.pid)
-        child.process.send_signal(STALL_DUMP_SIGNAL)
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            child.process.wait(STACK_DUMP_WAIT_MS / 1000)
-        return f"{child.name} (pid {child.process.pid}) made no progress for {now - child.view.last_progress_at} ms"
 
     # ---------------------------------------------------------------- stop
 

@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from danube_raft.config import Config
-from danube_raft.node.handler import CONSENSUS, KV, LOG
+from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG
 from danube_raft.node.supervisor.view import ProcessView
 
 SUPERVISOR_STALL_THRESHOLD_MS = 1_000
@@ -55,8 +55,13 @@ class Inspector(Protocol):
 
 
 def watchdog_timeouts_ms(config: Config) -> dict[str, int]:
-    """The timeout of each core process."""
-    return {LOG: config.log_stuck_ms, CONSENSUS: config.consensus_stuck_ms, KV: config.kv_stuck_ms}
+    """The timeout of each process."""
+    return {
+        LOG: config.log_stuck_ms,
+        CONSENSUS: config.consensus_stuck_ms,
+        KV: config.kv_stuck_ms,
+        ETCD: config.kv_stuck_ms,
+    }
 
 
 class DiskWaitDetector:

@@ -26,7 +26,7 @@ import zmq
 import zmq.backend
 
 from danube_raft.eintr import SignalSafeContext
-from danube_raft.errors import Fatal
+from danube_raft.errors import EdgeLost, Fatal
 from danube_raft.storage.files import disk_error
 from danube_raft.wire import local
 
@@ -40,7 +40,7 @@ CLOSE_TIMEOUT_S = 1.0
 LOCAL_RECONNECT_INTERVAL_MS = 5
 """A process may connect before the other end is bound. ZeroMQ's default of 100 ms would dominate the startup time."""
 INTERNAL_SOCKET_NAME = "own-clients"
-CONNECTION_LOST_MESSAGE = "lost the connection to another process of this node"
+_EDGE_LOST_MESSAGE = "lost the connection to another process of this node"
 _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 """Errors in creating an ipc socket file that indicate a disk problem, not a bad address."""
 
@@ -134,7 +134,7 @@ class LocalEdge:
         if boot_epoch != self._boot_epoch:
             return []
         if frame_number != self._received_frame_count:
-            raise Fatal(CONNECTION_LOST_MESSAGE)
+            raise EdgeLost(_EDGE_LOST_MESSAGE)
         self._received_frame_count += 1
         return messages
 
@@ -146,7 +146,7 @@ class LocalEdge:
         try:
             self.socket.send(local.pack(self._boot_epoch, messages, self._sent_frame_count), zmq.NOBLOCK)
         except zmq.Again:
-            raise Fatal(CONNECTION_LOST_MESSAGE) from None
+            raise EdgeLost(_EDGE_LOST_MESSAGE) from None
         self._sent_frame_count += 1
         return []
 

@@ -71,7 +71,7 @@ def exit_report(exit_code, error=None):
     """The report of a supervisor whose etcd process has exited."""
     process = Mock(pid=7, returncode=exit_code, poll=lambda: exit_code)
     child = Child(process, Mock(), ProcessView(ETCD, 7, 0, 0), lambda _: error)
-    child.drain_messages = list
+    child.drain_messages = lambda _: []
     etcd, view = EtcdProcess("http://127.0.0.1:1", bytes), NodeView()
     etcd.boot = Mock()
     etcd.monitor(0, lambda *_: child)
@@ -102,7 +102,8 @@ CASES = {
     "kill": (lambda: exit_report(-signal.SIGKILL), check_restarts, "dmesg"),
     "own kill": (lambda: exit_report(-signal.SIGKILL, DiskFailed("I/O error")), check_restarts, "check its log"),
     "OOM kill": (lambda: exit_report(-signal.SIGKILL, MEMORY_ERROR), check_restarts, OUT_OF_MEMORY_REMEDY),
-    "port in use": (lambda: exit_report(1, PortInUse("in use; free the port")), check_nodes, "free the port"),
+    "port in use": (lambda: exit_report(1, PortInUse("in use", remedy="free the port")), check_nodes, "free the port"),
+    "semicolon in a path": (lambda: exit_report(1, PortInUse("/a; b is in use")), check_nodes, "retries automatically"),
     "port down": (lambda: exit_report(1), check_nodes, "retries automatically"),
     "retention": (lambda: backup_report(DiskFailed("denied")), check_backups, "may delete files"),
     "backup": (lambda: backup_report(None, listing_error=DiskFailed("denied")), check_backups, "is reachable"),

@@ -8,11 +8,11 @@ from contextlib import closing, contextmanager, suppress
 import psutil
 import pytest
 
+from danube_raft.config import Config
 from danube_raft.errors import NoLeader
 from danube_raft.etcd.api import cluster
 from danube_raft.etcd.api.flow.node_link import CONNECTION_LOST_REPLY
 from danube_raft.etcd.api.front import LeaderPoll
-from danube_raft.node.supervisor.etcd_process import WATCHDOG_TIMEOUT_MS
 from danube_raft.node.transport.client_port import REBIND_STALL_THRESHOLD_MS
 from tests.etcd.api.fake_link import FakeLink, FakeNodeCall, error_reply, reply
 from tests.etcd.api.gateway import post_json, reported_leader
@@ -146,7 +146,7 @@ def test_paused_supervisor_does_not_kill_etcd_process(tmp_path):
                 with pending_request(address, "kv/put", key=KEY) as put:
                     assert is_silent(put, 1_500)
                     supervisor.suspend()
-                    assert is_silent(put, WATCHDOG_TIMEOUT_MS)
+                    assert is_silent(put, Config().kv_stuck_ms)
                     supervisor.resume()
                     assert is_silent(put, 1_500)
                     port.resume()

@@ -10,15 +10,15 @@ import pytest
 import zmq
 
 from danube_raft.config import Config
-from danube_raft.errors import DiskFailed, DiskFull, Fatal, OutOfMemory
+from danube_raft.errors import DiskFailed, DiskFull, EdgeLost, Fatal, OutOfMemory
 from danube_raft.launch.start import locked_data_dir
 from danube_raft.node.supervisor.child import Child, find_root_cause
 from danube_raft.node.supervisor.supervisor import Supervisor
 from danube_raft.node.supervisor.view import NodeView, ProcessView
-from danube_raft.node.transport.local_edge import CONNECTION_LOST_MESSAGE, LocalEdge
+from danube_raft.node.transport.local_edge import LocalEdge
 from danube_raft.wire.local import FailureReport
 
-LOST_CONNECTION = Fatal(CONNECTION_LOST_MESSAGE)
+LOST_CONNECTION = EdgeLost("lost the connection")
 DISK_ERROR = DiskFailed("cannot write the log")
 KILL_SCRIPT = "kill -9 $$"
 EXIT_0_SCRIPT = "exit 0"

@@ -18,13 +18,13 @@ from danube_raft.errors import (
     RaftStateLost,
     StateLost,
 )
+from danube_raft.node.readiness import SPACE_AVAILABLE
 from danube_raft.node.supervisor.restarts import (
     MAX_FAILURES,
     MAX_RESTART_DELAY_MS,
     MAX_STARTUP_FAILURES,
     NO_SPACE_RETRY_MS,
     RESTART_DELAY_MS,
-    SPACE_AVAILABLE_REASON,
     STABLE_UPTIME_MS,
     UNREADY_FAILURE_COUNT_RESET_MS,
     BootOutcome,
@@ -225,7 +225,7 @@ def test_restarts_into_and_out_of_read_only_mode_are_not_failures():
     policy = make_policy(Config())
     for now in range(MAX_STARTUP_FAILURES * 2):
         assert policy.next_delay_ms(boot_outcome(now, DiskFull("no space"))) == 0
-        assert policy.next_delay_ms(replace(boot_outcome(now), reason=SPACE_AVAILABLE_REASON)) == 0
+        assert policy.next_delay_ms(replace(boot_outcome(now), code=SPACE_AVAILABLE)) == 0
     assert policy.failures == 0
 
 

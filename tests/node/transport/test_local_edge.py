@@ -10,9 +10,9 @@ import pytest
 import zmq
 
 from danube_raft.config import Config
-from danube_raft.errors import Fatal
+from danube_raft.errors import EdgeLost
 from danube_raft.node.handler import CONSENSUS, SUPERVISOR, Handler
-from danube_raft.node.transport.local_edge import CONNECTION_LOST_MESSAGE, LocalEdge, close_context, open_context
+from danube_raft.node.transport.local_edge import LocalEdge, close_context, open_context
 from danube_raft.node.transport.loop import Loop, drain
 from danube_raft.wire import local
 from tests.support.nodes.real_node import until
@@ -60,7 +60,7 @@ def test_no_message_is_delivered_after_a_dropped_frame(connect, receiver_state):
         return messages
 
     for _ in range(2):
-        with pytest.raises(Fatal, match=CONNECTION_LOST_MESSAGE):
+        with pytest.raises(EdgeLost):
             until(exchange_frames, "the edge to fail")
 
 
@@ -68,7 +68,7 @@ def test_receive_rejects_every_frame_after_a_gap(connect):
     binding_end, connecting_end = connect()
     for frame_number in (2, 3):
         connecting_end.socket.send(local.pack(1, [local.Durable(2)], frame_number))
-        with pytest.raises(Fatal, match=CONNECTION_LOST_MESSAGE):
+        with pytest.raises(EdgeLost):
             until(binding_end.receive, "the frame")
 
 
@@ -78,7 +78,7 @@ def test_keep_alive_reveals_a_dropped_frame_to_an_idle_process(connect, is_bindi
     _, supervisor_edge = connect()
     binding_end.send([OVERSIZED_MESSAGE])
     edges = {CONSENSUS: binding_end if is_binding else connecting_end}
-    with pytest.raises(Fatal, match=CONNECTION_LOST_MESSAGE):
+    with pytest.raises(EdgeLost):
         Loop(Handler(), edges | {SUPERVISOR: supervisor_edge}, Config(progress_ms=50), keep_alive_edges=edges).run()
 
 

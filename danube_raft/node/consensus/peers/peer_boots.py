@@ -56,7 +56,7 @@ class _Inquiry:
 
 @dataclass
 class PeerBoots(Collaborator):
-    """Queries unknown boots for `KnownNodes.boots`. `_process_deferred` gets the messages that have waited for a query."""
+    """Queries unknown boots for `KnownNodes.boots`. `_process_deferred` gets the messages that have waited."""
 
     _state: ConsensusState
     _nodes: KnownNodes
