@@ -37,7 +37,7 @@ import psutil
 from danube_raft.node.system.prctl import adopting_orphans
 
 from ..output import warn
-from .job_guard import POLL_INTERVAL_S, POLL_TIME, REPORT, UPDATE, fork_guard
+from .job_guard import POLL_INTERVAL_S, POLL_TIME, REPORT, UPDATE, Command, Guard, OwnerLink
 from .job_tree import (
     STOP_SIGNALS,
     find_daemon_sessions,
@@ -104,14 +104,8 @@ class Job:
             self._adoption = stack.enter_context(ExitStack())
             with suppress(OSError):
                 self._adoption.enter_context(adopting_orphans())
-            self._guard = Popen(  # noqa: S603 -- the user's own command
-                command,
-                env=env,
-                close_fds=False,
-                preexec_fn=partial(  # noqa: PLW1509 -- it takes no locks
-                    fork_guard, os.getpid(), owner_socket.fileno(), witness_fd, self._poll_time, signal_mask, launcher
-                ),
-            )
+            owner = OwnerLink(os.getpid(), owner_socket.fileno(), witness_fd, self._poll_time)
+            self._guard = Guard(Command(command, env, signal_mask, launcher), owner)
             self._resources = stack.pop_all()
 
         command_pid = read_report(self.guard_socket, None)
@@ -356,7 +350,7 @@ def _is_for_whole_session(signal_number: int, *, is_group_signal: bool) -> bool:
 
 
 def _start_witness(stack: ExitStack) -> tuple[int, int]:
-    """Return the process ID of a witness (`job_tree.py`), and the pipe that keeps it alive. Both are -1 on failure."""
+    """Return the process ID of a witness (`job_guard.py`), and the pipe that keeps it alive. Both are -1 on failure."""
     with suppress(OSError), blocking_stop_signals():
         witness = stack.enter_context(Popen(["/bin/cat"], stdin=PIPE, stdout=DEVNULL, stderr=DEVNULL))
         stack.callback(witness.kill)

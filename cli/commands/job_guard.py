@@ -1,7 +1,8 @@
 """The guard: the process between a job's command and its owner, which is `lock`, `elect` or `watch`.
 
-    owner ── guard ─┬─ command ── ...
-                    └─ orphans of the job
+    owner ─┬─ guard ─┬─ command ── ...
+           │         └─ orphans of the job
+           └─ witness
 
 - The guard adopts orphans (Linux only), so its descendants are the job and its daemons (`job_tree.py`).
 - It reports the command's process ID and exit code to the owner, and exits when it has no descendants.
@@ -9,8 +10,13 @@
 - It has its own session, so a signal to the owner's process group neither kills nor suspends it.
 - The command stays in the owner's process group, so the terminal treats it as a direct child of the owner.
 
-The guard is a fork of the owner, because a new interpreter would delay each job. It must not use the
-owner's threads, locks or files.
+The *witness* is an idle `cat` in the owner's process group, with its stop signals blocked. A signal to the whole group
+therefore stays pending in it, where /proc shows it. Nothing else tells the guard, which has left that group, that such
+a signal has orphaned the job's workers, and that they are no daemons. The witness lives until its input pipe closes.
+The guard holds that pipe too, so it can still ask the witness after the owner has died.
+
+`Guard` forks the owner, because a new interpreter would delay each job. The guard forks the command before it leaves
+the owner's session, because no process can return to a session. Neither fork may use the owner's threads or locks.
 """
 
 from __future__ import annotations
@@ -22,9 +28,12 @@ import select
 import signal
 import struct
 import time
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from io import FileIO
 from mmap import mmap
+from typing import NamedTuple
 
 from danube_raft.node.system import prctl
 
@@ -48,55 +57,122 @@ been signaled), and the size of the daemons' session IDs."""
 POLL_TIME = struct.Struct("d")
 """The `time.monotonic()` of the owner's last poll. It is in shared memory, so that a poll does not wake the guard."""
 REPORT = struct.Struct("i")
-"""To the owner: a process ID or an exit code."""
+"""To the owner: a process ID, an exit code or an error number."""
 
 
-def fork_guard(
-    owner_pid: int,
-    owner_fd: int,
-    witness_fd: int,
-    poll_time: mmap,
-    signal_mask: Iterable[int],
-    launcher: Callable[[], None] | None,
-) -> None:
-    """A `preexec_fn` that turns the child into the guard. It returns in a grandchild, which executes the command.
+class Command(NamedTuple):
+    """What the guard starts."""
 
-    The caller has blocked `STOP_SIGNALS`. The command starts with `signal_mask`. A `launcher` runs in its place.
-    """
+    arguments: Sequence[str]
+    env: Mapping[str, str]
+    signal_mask: Iterable[int]
+    launcher: Callable[[], None] | None
+    """If set, this function runs instead of `arguments`."""
+
+
+class OwnerLink(NamedTuple):
+    """What the guard shares with the owner."""
+
+    pid: int
+    socket_fd: int
+    witness_fd: int
+    poll_time: mmap
+
+
+class Guard:
+    """The owner's handle on the guard. The caller has blocked `STOP_SIGNALS`."""
+
+    def __init__(self, command: Command, owner: OwnerLink) -> None:
+        """Start the guard and the command. Raises OSError if the command cannot be executed."""
+        self._exit_code: int | None = None
+        # The pipe closes when the command is executed, and carries the error number if that fails.
+        error_reader, error_writer = os.pipe()
+        with FileIO(error_reader) as errors:
+            with FileIO(error_writer, "w"):
+                self.pid = _fork(partial(_run_guard, command, owner, error_writer))
+            report = errors.readall()
+        if report:
+            self.wait()
+            (error_number,) = REPORT.unpack(report)
+            raise OSError(error_number, os.strerror(error_number), command.arguments[0])
+
+    def poll(self) -> int | None:
+        """Return the guard's exit code, or None while it runs."""
+        return self._reap(os.WNOHANG)
+
+    def wait(self) -> None:
+        self._reap(0)
+
+    def kill(self) -> None:
+        if self.poll() is None:
+            send_signal([self.pid], signal.SIGKILL)
+
+    def _reap(self, options: int) -> int | None:
+        if self._exit_code is None:
+            try:
+                pid, status = os.waitpid(self.pid, options)
+            except ChildProcessError:  # the owner ignores SIGCHLD
+                pid, status = self.pid, 0
+            if pid:
+                self._exit_code = os.waitstatus_to_exitcode(status)
+        return self._exit_code
+
+
+def _fork(run: Callable[[], None]) -> int:
+    """Call `run` in a child, which never returns to the caller's code. Returns the child's process ID."""
+    if pid := os.fork():
+        return pid
+    try:
+        run()
+        os._exit(0)
+    finally:
+        os._exit(1)
+
+
+@contextmanager
+def _reporting_start_error(error_fd: int) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        os.write(error_fd, REPORT.pack(error.errno))
+        raise
+
+
+def _run_guard(command: Command, owner: OwnerLink, error_fd: int) -> None:
     gc.disable()
     signal.set_wakeup_fd(-1)
+    owner_session = os.getsid(0)
 
     with ExitStack() as stack:
         with suppress(OSError):
             stack.enter_context(prctl.adopting_orphans())
-        guard_pid = os.getpid()
-        owner_session = os.getsid(0)
-        ready_reader, ready_writer = os.pipe()
-        command_pid = os.fork()
-        if command_pid:
-            try:
-                _detach(owner_pid, {owner_fd, witness_fd})
-                _report(owner_fd, command_pid)
-                _guard_job(command_pid, owner_fd, owner_session, poll_time, bool(launcher))
-                os._exit(0)
-            finally:
-                os._exit(1)
+        with _reporting_start_error(error_fd):
+            detach_pipe = os.pipe()
+            command_pid = _fork(partial(_run_command, command, os.getpid(), detach_pipe, error_fd))
+        _detach(owner.pid, {owner.socket_fd, owner.witness_fd})
+        _report(owner.socket_fd, command_pid)
+        _guard_job(command_pid, owner.socket_fd, owner_session, owner.poll_time, bool(command.launcher))
 
+
+def _run_command(command: Command, guard_pid: int, detach_pipe: tuple[int, int], error_fd: int) -> None:
     prctl.die_with_parent(guard_pid)
-    # The pipe closes when the guard has detached.
-    os.close(ready_writer)
-    os.read(ready_reader, 1)
-    for signal_number in omit_ignored(STOP_SIGNALS):
-        signal.signal(signal_number, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
+    # The pipe closes when the guard has detached. Until then, a command that signals its group would hit the guard.
+    reader, writer = detach_pipe
+    os.close(writer)
+    os.read(reader, 1)
 
-    if launcher:
-        try:
-            _set_name("dr-job-launcher")
-            launcher()
-            os._exit(0)
-        finally:
-            os._exit(1)
+    # Python itself ignores the last two.
+    for signal_number in (*omit_ignored(STOP_SIGNALS), signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(signal_number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, command.signal_mask)
+
+    if command.launcher:
+        os.close(error_fd)
+        _set_name("dr-job-launcher")
+        command.launcher()
+    else:
+        with _reporting_start_error(error_fd):
+            os.execvpe(command.arguments[0], list(command.arguments), command.env)  # noqa: S606 -- the user's command
 
 
 def _set_name(name: str) -> None:

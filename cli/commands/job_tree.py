@@ -4,8 +4,8 @@ Every descendant belongs to the job, except daemons and their descendants. A dae
 the job's sessions while the command ran. The owner and the guard look for daemons just before they signal the job.
 
 That is too late after a signal to the whole process group, because a worker in its own session looks like a daemon once
-the signal has killed its parent. The witness, an idle process in that group with blocked signals, reveals such a
-signal. Then only the daemons of the owner's last poll survive, because the kernel reports no adoption.
+the signal has killed its parent. The witness (`job_guard.py`) reveals such a signal. Then only the daemons of the
+owner's last poll survive, because the kernel reports no adoption.
 
 `pkill` can hit the owner and a parent without the witness. So the last look skips what the last poll left in the job.
 """

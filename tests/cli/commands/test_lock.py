@@ -210,6 +210,18 @@ def test_script_without_execute_permission_is_not_reported_as_missing(run, tmp_p
     assert (result.code, result.err) == (127, f"error: {script}: not an executable file\n")
 
 
+def test_command_that_the_kernel_rejects_is_named_and_releases_the_lock(run_live, spawn_cli, tmp_path):
+    script = tmp_path / "job.sh"
+    script.write_text("no interpreter line\n")
+    script.chmod(0o700)
+    owner = spawn_cli("lock", "/lock/unexecutable", "--", str(script))
+    _, errors = owner.communicate(timeout=60)
+    assert owner.returncode
+    assert "Exec format error" in errors
+    assert str(script) in errors
+    assert not run_live("get", "/lock/unexecutable/", "--prefix").out
+
+
 def test_lock_holder_without_value_is_shown_by_lease_id(live_node, run_live):
     with MetadataStore(live_node.endpoint) as store:
         lease = store.lease_grant(60_000)
