@@ -23,7 +23,6 @@ from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.node.system.child_process import PROGRESS, parse_message, send_request
 from danube_raft.node.transport.local_edge import LocalEdge
 from danube_raft.storage.data_dir import DataDir
-from danube_raft.wire.local import ProgressReport
 
 
 def test_spawn_failure_raises_without_hanging(tmp_path, monkeypatch):
@@ -277,7 +276,7 @@ def test_long_operation_logs_progress_periodically(tmp_path, caplog, capsys):
         for now in range(0, PROGRESS_LOG_DELAY_MS + 2 * PROGRESS_LOG_INTERVAL_MS, 1_000):
             is_idle = now in (0, PROGRESS_LOG_DELAY_MS + PROGRESS_LOG_INTERVAL_MS - 3_000)
             activity = "" if is_idle else f"reading the snapshot: {now} of 90000 MiB"
-            instance._receive(SimpleNamespace(drain_messages=[ProgressReport(0, activity)].copy, view=kv), now)
+            kv.record_progress(now, activity)
             assert not kv.is_stuck(now + 999)
             instance._log_long_operations(now)
         instance._context.destroy(linger=0)
