@@ -76,7 +76,6 @@ class SkipReason(StrEnum):
     LOCK = "the key has the lease of a client, and is named as in a lock or an election"
     USER = "a copy never changes users; use `danube-raft user`"
     TOO_LARGE = "the key or its value exceeds the size limit"
-    LEGACY_CHECKPOINT = "the checkpoint has an old format that may lack keys, so no key is deleted"
 
 
 class KeyRestore(NamedTuple):
@@ -120,13 +119,6 @@ class RestorePlan:
     def skip(self, reason: SkipReason, key: bytes) -> None:
         """Record that `key` is left as it is."""
         self.skipped.setdefault(reason, []).append(key)
-
-    def skip_deletes(self, reason: SkipReason) -> None:
-        """Leave every key that the plan would delete as it is."""
-        for change in self.changes:
-            if change.action is RestoreAction.DELETE:
-                self.skip(reason, change.key)
-        self.changes = [change for change in self.changes if change.action is not RestoreAction.DELETE]
 
 
 class LeaseRule(NamedTuple):

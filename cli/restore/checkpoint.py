@@ -6,8 +6,7 @@ only if the revision is compacted. The times of revisions are compacted too, so 
 records which revision the time has selected.
 
 Format: a MessagePack stream of `KeyVersion` tuples, then the SHA-256 of `_CHECKSUM_PREFIX` and that stream. Only the
-owner can read the file. A legacy checkpoint, stored by release 0.3.0, has the SHA-256 of the stream alone. Its values
-are correct, but it may lack keys, because that release read revisions in the gap of an imported history.
+owner can read the file.
 """
 
 from __future__ import annotations
@@ -55,8 +54,8 @@ class Checkpoint:
     ) -> None:
         self.path = Path(f"{_path_stem(cluster_id, prefix, exact, before_ms)}-{revision}")
 
-    def load(self) -> tuple[list[KeyVersion], bool] | None:
-        """Return the saved keys and whether the file has the legacy format, or None if it is missing or corrupt."""
+    def load(self) -> list[KeyVersion] | None:
+        """Return the saved keys, or None if the file is missing or fails its checksum."""
         try:
             data = self.path.read_bytes()
         except OSError:
@@ -65,14 +64,13 @@ class Checkpoint:
         content = memoryview(data)[:-_CHECKSUM_BYTES]
         checksum = sha256(_CHECKSUM_PREFIX)
         checksum.update(content)
-        is_legacy_format = checksum.digest() != data[-_CHECKSUM_BYTES:]
-        if is_legacy_format and sha256(content).digest() != data[-_CHECKSUM_BYTES:]:
-            warn(f"ignoring the checkpoint {self.path}: checksum mismatch")
+        if checksum.digest() != data[-_CHECKSUM_BYTES:]:
+            warn(f"ignoring the checkpoint {self.path}: checksum mismatch; it is damaged, or from release 0.3.0")
             return None
 
         unpacker = msgpack.Unpacker(max_buffer_size=len(data))
         unpacker.feed(content)
-        return [KeyVersion(*fields) for fields in unpacker], is_legacy_format
+        return [KeyVersion(*fields) for fields in unpacker]
 
     def save(self, versions: list[KeyVersion]) -> None:
         """Write the checkpoint. A failure is only a warning, because the restore works without it."""

@@ -18,7 +18,7 @@ from ..confirmation import confirm_changes
 from ..copying.cluster import RestoreScope, RestoreTally, record_to_key_version, write_plan
 from ..copying.key_kinds import user_record_key
 from ..copying.omissions import fail_for_omissions
-from ..copying.plan import KeyVersion, RestorePlan, SkipReason, build_plan
+from ..copying.plan import KeyVersion, RestorePlan, build_plan
 from ..copying.undo import find_undo_obstacles
 from ..exit_codes import FAILED
 from ..options import Settings
@@ -59,7 +59,6 @@ class RestoreSource(NamedTuple):
     """The ID of the source if it is another cluster; 0 for etcd."""
     checkpoint: Checkpoint | None = None
     unsupported_keys: frozenset[bytes] = frozenset()
-    is_legacy_checkpoint: bool = False
 
 
 def run_restore(settings: Settings, options: RestoreOptions) -> None:
@@ -144,13 +143,12 @@ def _read_source(scope: RestoreScope, options: RestoreOptions) -> RestoreSource:
         try:
             with ProgressBar(f"reading revision {revision}", unit="keys") as progress:
                 versions = list(_with_progress(scope.versions_at(revision), progress))
-                is_legacy_checkpoint = False
         except Compacted:
-            saved_checkpoint = checkpoint.load()
-            if saved_checkpoint is None:
+            saved_versions = checkpoint.load()
+            if saved_versions is None:
                 raise
-            versions, is_legacy_checkpoint = saved_checkpoint
-    return RestoreSource(versions, revision, point, checkpoint=checkpoint, is_legacy_checkpoint=is_legacy_checkpoint)
+            versions = saved_versions
+    return RestoreSource(versions, revision, point, checkpoint=checkpoint)
 
 
 def _find_point_in_time(scope: RestoreScope, time_ms: int) -> PointInTime:
@@ -210,8 +208,6 @@ def _plan_restore(scope: RestoreScope, source: RestoreSource, options: RestoreOp
             unsupported_keys=source.unsupported_keys,
         )
     plan.omitted_count += len(source.unsupported_keys)
-    if source.is_legacy_checkpoint:
-        plan.skip_deletes(SkipReason.LEGACY_CHECKPOINT)
     return plan
 
 
@@ -221,7 +217,7 @@ def _with_progress(versions: Iterable[KeyVersion], progress: ProgressBar) -> Ite
 
 
 def _apply_plan(scope: RestoreScope, source: RestoreSource, plan: RestorePlan, tally: RestoreTally) -> None:
-    if source.checkpoint is not None and not source.is_legacy_checkpoint and len(plan.changes) > 1:
+    if source.checkpoint is not None and len(plan.changes) > 1:
         source.checkpoint.save(source.versions)
     tally.start_revision = scope.store.revision(consistency="linearizable")
     print(f"the revision before this run is {tally.start_revision}", file=sys.stderr)

@@ -436,25 +436,18 @@ def test_restore_ignores_checkpoint_if_revision_is_not_compacted(run_live, store
     assert not list(checkpoints.iterdir())
 
 
-def test_legacy_checkpoint_restores_values_but_deletes_nothing(run, other_node, monkeypatch):
+def test_legacy_checkpoint_is_ignored_because_it_may_lack_keys(run, other_node):
     endpoint, store = other_node
     for name in ("a", "b", "missing"):
         revision = store.put("/k/" + name, b"good").revision
-    original_state = read_state(store, "/k/")
     write_legacy_checkpoint(store, "/k/", revision, ["a", "b"])
     store.delete("/k/a")
     store.compact(store.put("/k/b", b"bad").revision)
-    command = ("restore", "/k/", "--revision", str(revision), "-y", "--endpoints", endpoint, "-o", "json")
-
-    def fail(*_):
-        raise NoLeader("no leader")
-
-    with monkeypatch.context() as patch:
-        patch.setattr(procedure, "write_plan", fail)
-        assert run(*command).code == 4
-    result = run(*command)
-    assert (result.code, read_state(store, "/k/")) == (0, original_state)
-    assert result.json["skipped"] == {"legacy_checkpoint": ["/k/missing"]}
+    state = read_state(store, "/k/")
+    result = run("restore", "/k/", "--revision", str(revision), "-y", "--endpoints", endpoint)
+    assert (result.code, read_state(store, "/k/")) == (1, state)
+    assert "from release 0.3.0" in result.err
+    assert "--from BACKUP" in result.err
 
 
 def test_restore_works_without_writable_state_directory(run_live, store, prefix, checkpoints):
