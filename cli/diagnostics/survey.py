@@ -283,7 +283,7 @@ def _can_test_links(node: SurveyedNode) -> bool:
 
 def _check_version(node: SurveyedNode) -> None:
     """Raise ProtocolVersion if the node is too old to report what the checks read."""
-    if "version" not in node.status or re.match(r"0\.(\d|10)\.", node.status["version"]):
+    if "version" not in node.status or re.match(r"0\.(\d|1[01])\.", node.status["version"]):
         raise ProtocolVersion(
             f"cannot check {node.name}, because its release is too old: upgrade it, or use the command of its release"
         )

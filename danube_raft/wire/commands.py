@@ -76,7 +76,7 @@ _WRITES_WITH_OMITTABLE_ARGUMENTS = {
     name: declaration for name, declaration in _WRITE_DECLARATIONS.items() if declaration.added_arguments
 }
 _PERMANENT_KEY_ARGUMENTS = {PutOp.declaration.name: 0, CompareAndSwapOp.declaration.name: None}
-"""What replaces an OMITTED argument below `features.LEASE_PROTECTION`, because older replicas require the argument."""
+"""What replaces an OMITTED argument below `features.LEASE_PROTECTION`, because 0.11.0 may replay that log."""
 
 
 def to_authenticated_command(

@@ -79,8 +79,6 @@ PRIVATE_LEASE_OWNERS: Final = 9
 # Release 0.12.0.
 EXPORTED_MEMBERS: Final = 10
 """A snapshot in etcd's format lists the members, so that a recovery from it replaces them (`etcd/files/writer.py`)."""
-EXPIRING_TOKENS: Final = 10
-"""By default, every member issues tokens that carry an expiry (`node/kv_server/clients/tokens.py`)."""
 NO_USER_COPIES: Final = 10
 """User records are not copied to `/users/`, and the rise deletes the copies (`kv/user_copies.py`)."""
 PUTS_KEEP_TTL: Final = 10

@@ -49,7 +49,7 @@ MAX_TXN_OPERATIONS = 10_000
 """The operations that a node admits in one transaction, and the ceiling of the setting `max_txn_ops`.
 
 Each condition and each step of both branches is one operation, at any depth. A nested transaction is a step too.
-Apply never checks this limit, because 0.11.0 admits transactions up to the next two.
+Apply never checks this limit, because a log stored by 0.11.0 may have transactions up to the next two.
 """
 MAX_TXN_STEPS = 100_000
 """Conditions of a transaction in the log, and steps in each of its branches."""

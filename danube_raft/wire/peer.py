@@ -83,7 +83,7 @@ class RequestVote(NamedTuple):
     last_term: int
     transfer: bool
     unused: bool = False
-    """Holds a position that 0.11.0 still fills."""
+    """Holds the position of a former field."""
 
 
 class VoteReply(NamedTuple):
@@ -353,7 +353,11 @@ class NodeInfo(NamedTuple):
 
     @property
     def is_too_old(self) -> bool:
-        """Whether the sender's release is older than any that may share a cluster with this one."""
+        """Whether the sender's release is older than any that may share a cluster with this one.
+
+        Members of 0.11.0 and 0.12.0 send the same reply, so 0.11.0 is admitted too, although no upgrade from it is
+        supported node by node. Whatever keeps it from doing silent harm must therefore stay.
+        """
         return self.feature_level == TOO_OLD
 
 

@@ -108,7 +108,7 @@ _progress_reporter: ContextVar[Callable[[], None]] = ContextVar("progress_report
 def reporting_validation_progress(report_progress: Callable[[], None]) -> Iterator[None]:
     """Make this thread's validators call `report_progress` before each long list and for each nested transaction.
 
-    Only apply needs this. The largest transaction that 0.11.0 admits takes longer to validate than the watchdog allows.
+    Only apply needs this. The largest transaction in a stored log takes longer to validate than the watchdog allows.
     """
     token = _progress_reporter.set(report_progress)
     try:

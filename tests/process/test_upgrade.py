@@ -62,8 +62,7 @@ def test_nodes_of_both_versions_form_one_cluster(version, tmp_path, monkeypatch)
             for node in cluster.nodes:
                 store.txn(when().then(*(Key(f"/many/{number}").put(number) for number in range(100))))
                 with node.store() as node_store:
-                    # A node of 0.11.0 rejects `atomic=False`, and at its level every node splits the delete unasked.
-                    assert node_store.delete_prefix("/many/", atomic=version == "0.11.0") == 100
+                    assert node_store.delete_prefix("/many/", atomic=False) == 100
                     node_store.put(f"/written/{leader.name}/{node.name}", 1)
         check_digests(cluster)
         for node in cluster.nodes[1:]:
@@ -85,14 +84,25 @@ def purge_log(node):
         until(is_purged, "a purged log")
 
 
-def test_release_rejects_log_and_snapshots_after_the_level_has_risen(tmp_path):
+@pytest.mark.parametrize("steps", [UPGRADE_SOURCES, pytest.param([], marks=pytest.mark.nightly)], ids=["each", "skip"])
+def test_held_level_survives_rolling_upgrades_and_its_release_rejects_the_data_after_the_rise(steps, tmp_path):
+    """No node can tell that a release was skipped (`NodeInfo.is_too_old`), so that must do no harm."""
     old_release = load_release(LOWER_LEVEL_RELEASE)
-    cluster = RealCluster(tmp_path, digest_ms=0, snapshot_tail_entries=10)
+    cluster = RealCluster(tmp_path, digest_ms=0, snapshot_tail_entries=10, delete_max_keys=50)
     first = cluster.nodes[0]
-    first.release = old_release.variables
+    for node in cluster.nodes:
+        node.release = old_release.variables
     with cluster:
         hold_level(cluster, old_release)
-        replace_node(first, CHECKOUT)
+        for version in steps:
+            for node in cluster.nodes:
+                replace_node(node, load_release(version))
+        for node in cluster.nodes:
+            replace_node(node, CHECKOUT)
+            with node.store() as store:
+                store.txn(when().then(*(Key(f"/many/{number}").put(number) for number in range(100))))
+                assert store.delete_prefix("/many/", atomic=False) == 100
+                store.put("/written", node.name)
         # A rise that the first digest had caused would precede the second one in the log.
         check_digests(cluster)
         check_digests(cluster)

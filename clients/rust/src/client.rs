@@ -290,15 +290,9 @@ impl Client {
     /// # Errors
     /// Returns [`Error::Rejected`] if the delete was not applied, and [`Error::Uncertain`] if its outcome is unknown.
     pub async fn delete_prefix_in_steps(&self, prefix: &str) -> Result<u64> {
-        // A node of release 0.11.0 rejects the second argument, and takes steps without it.
-        match self.delete_prefix(prefix).await {
-            Err(Error::Rejected(Reason::TooManyOperations, _)) => {
-                let in_steps = true;
-                self.request_u64("delete_prefix", vec![prefix.into(), in_steps.into()])
-                    .await
-            }
-            result => result,
-        }
+        let in_steps = true;
+        self.request_u64("delete_prefix", vec![prefix.into(), in_steps.into()])
+            .await
     }
 
     /// Allocates the next unique ID from a counter. IDs start at 1, or higher in a recovered cluster.

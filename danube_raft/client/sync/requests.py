@@ -93,7 +93,6 @@ class StoreBase:
         validate_before_sending("status", (), timeout_ms, consistency)
 
         self._timeout_ms = timeout_ms
-        # A node of release 0.11.0 would take a missing level for `session`.
         self._consistency: Consistency = consistency or LINEARIZABLE
         self._codec_unless_raw = codec
         self._codec: Codec = RAW if raw else codec

@@ -7,7 +7,7 @@
 - Clients take the statuses 2 to 10 for the outcome of all attempts of a write. Another node may have admitted an
   earlier attempt, so this node's settings never cause such a status for a write with a serial. The node proposes
   `RejectOp` with that serial instead, and whichever command is applied first decides for all attempts.
-  The same holds for `MAX_TXN_OPERATIONS`, which a member of 0.11.0 does not enforce.
+  The same holds for `MAX_TXN_OPERATIONS`, which a member of 0.11.0 does not enforce (`NodeInfo.is_too_old`).
 - A request with a different cluster ID is rejected, because a client may have endpoints of two clusters.
 - A cluster below `MIN_FEATURE_LEVEL` rejects writes (`level_raiser.py`).
 - A node that is not yet a member immediately rejects every request that depends on the state.

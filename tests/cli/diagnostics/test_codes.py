@@ -38,7 +38,7 @@ MEMORY_ERROR = OutOfMemoryDetector(SimpleNamespace(count_oom_kills=int, read_lim
 )
 
 
-def survey_of(report, error=None, version="0.11.0"):
+def survey_of(report, error=None, version="0.12.0"):
     """Survey a node that returns these diagnostics, or rejects requests with `error`."""
     status = {"node_id": 1, "leader_id": 1, "term": 1, "counters": {}, "version": version}
     store = SimpleNamespace(
@@ -121,7 +121,7 @@ def test_reworded_messages_give_the_same_diagnosis(case):
         assert (reworded.level, reworded.advice) == (finding.level, finding.advice)
 
 
-@pytest.mark.parametrize("version", ["0.6.0", "0.10.0", "0.10.0.dev1+g1"])
+@pytest.mark.parametrize("version", ["0.6.0", "0.11.0", "0.11.0.dev1+g1"])
 def test_node_that_is_too_old_gives_one_error(version):
     with pytest.raises(ProtocolVersion, match=r"cannot check 127.0.0.1:1, because its release is too old"):
         survey_of({}, version=version)

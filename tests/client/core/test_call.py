@@ -730,7 +730,7 @@ def test_first_node_completes_read_while_retry_waits_at_frozen_leader():
     assert driver.call.result == (None,)
 
 
-@pytest.mark.parametrize("hint", ["", f". {wire.STALE_READ_HINT}"], ids=["node of 0.11.0", "current node"])
+@pytest.mark.parametrize("hint", ["", f". {wire.STALE_READ_HINT}"], ids=["without hint", "with hint"])
 def test_late_rejection_becomes_the_error_and_names_stale_once(hint):
     driver, first = start_linearizable_read()
     driver.wait()

@@ -10,7 +10,7 @@ from danube_raft.node.kv_server.clients.access import NO_CREDENTIALS_PLACEHOLDER
 from danube_raft.node.kv_server.clients.tokens import Tokens
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.credentials import ClusterKey
-from danube_raft.wire.features import EXPIRING_TOKENS
+from danube_raft.wire.features import MIN_FEATURE_LEVEL
 from tests.support.stepped.authenticated_kv import ADMIN, KEYS, AuthenticatedKv
 from tests.support.stepped.stepped_kv import ENVELOPE
 
@@ -100,15 +100,13 @@ def test_specified_lifetime_changes_only_the_time():
     assert not load(flags={"etcd_token_ttl_ms": "1h", "etcd_token_renewal": False}).etcd_token_renewal
 
 
-def test_token_of_an_older_member_is_valid_until_the_upgrade_ends(tmp_path):
+def test_token_without_an_expiry_is_invalid_at_the_lowest_level(tmp_path):
     node = AuthenticatedKv(tmp_path)
-    node.machine.set_feature_level(EXPIRING_TOKENS - 1)
+    node.machine.set_feature_level(MIN_FEATURE_LEVEL)
     node.write("user_create", "root", HASH, b"s" * 32)
     credentials = Credentials(
         False, Tokens(node.kv.replica.identity.cluster_id, KEYS).issue("root", root_account(node))
     )
-    assert resolve_sender(node, credentials) == password_credential_id("root", root_account(node))
-    node.machine.set_feature_level(EXPIRING_TOKENS)
     assert resolve_sender(node, credentials) == LOGIN_CREDENTIAL_PREFIX
 
 

@@ -49,17 +49,14 @@ RELEASES = {
 }
 """Oldest first."""
 OLDEST_AND_NEWEST = [
-    pytest.param(version, marks=[pytest.mark.nightly] if 0 < index < len(RELEASES) - 1 else [])
+    pytest.param(version, marks=[pytest.mark.nightly] if 0 < index < len(RELEASES) - 2 else [])
     for index, version in enumerate(RELEASES)
 ]
-"""The parameters of a costly test: all releases, of which those in between run only with `--seeds`."""
+"""The parameters of a costly test: all releases. Only the first and the last two run without `--seeds`."""
 LOWER_LEVEL_RELEASE = [version for version, source in RELEASES.items() if source.feature_level < FEATURE_LEVEL][-1]
 """The newest release after whose upgrade the feature level rises. The last release may have this checkout's level."""
-UPGRADE_SOURCES = [
-    pytest.param(version, marks=[] if version == list(RELEASES)[-1] else [pytest.mark.nightly])
-    for version in dict.fromkeys((LOWER_LEVEL_RELEASE, list(RELEASES)[-1]))
-]
-"""The parameters of a test that mixes versions: the last release, and with `--seeds` also `LOWER_LEVEL_RELEASE`."""
+UPGRADE_SOURCES = list(RELEASES)[-1:]
+"""The parameters of a test that mixes versions: the last release."""
 PIDFD_OPEN = """
 import ctypes, os
 

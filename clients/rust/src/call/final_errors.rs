@@ -10,7 +10,7 @@ use crate::attempt::milliseconds;
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Reason};
 
-/// The nodes' errors end with the same sentence, except in release 0.11.0.
+/// A node's error ends with the same sentence if no leader has confirmed the read in time.
 const STALE_READ_HINT: &str =
     "Without a quorum, the consistency level \"stale\" still works, but may miss acknowledged writes";
 

@@ -64,8 +64,7 @@ class HeartbeatFields(Piggyback):
         )
 
     def exchange(self, heartbeat: Heartbeat, reply: HeartbeatReply) -> HeartbeatReply:
-        # A leader of 0.11.0 also sets `low_space` if its memory is full.
-        self._leader_low_space = heartbeat.low_space and not heartbeat.is_memory_full
+        self._leader_low_space = heartbeat.low_space
         self._low_space_ids = heartbeat.low_space_node_ids
         self.leader_purged_index = heartbeat.purged_index
         memory = (heartbeat.memory_capacity_bytes, heartbeat.memory_node_id, heartbeat.is_memory_full)

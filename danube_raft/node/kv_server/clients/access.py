@@ -163,7 +163,7 @@ class Access(Service):
         if token and (is_auth_enabled or not certificate_name):
             if watch_kind:
                 return self.tokens.verify_ignoring_expiry(token, users)
-            return self.tokens.verify(token, users, self._replica.machine.feature_level)
+            return self.tokens.verify(token, users)
         if certificate_name:
             return key_of_user(certificate_name.decode(errors="replace"))
         return NO_CREDENTIALS_PLACEHOLDER_KEY
@@ -187,7 +187,7 @@ class Access(Service):
             credentials = Credentials.unpack(packed_caller)
             if credentials.watch_kind == NEW_WATCH:
                 machine = self._replica.machine
-                self.authenticate(self.tokens.verify(credentials.token, machine.users, machine.feature_level))
+                self.authenticate(self.tokens.verify(credentials.token, machine.users))
 
     def identify_sender(self, envelope: Envelope, key: str, peer_host: str, peer_port: int = 0) -> Sender:
         """Name the sender of a message, even if it failed to authenticate. `key` is the result of `identify`."""

@@ -23,7 +23,7 @@ from danube_raft.wire.client import REQUEST_ID, is_request
 from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES, MAX_COMMAND_BYTES, MAX_TXN_STEPS
 
 MAX_ARRAY_ITEMS = MAX_TXN_STEPS
-"""Maximum length of an array in a request. Any transaction that 0.11.0 admits is decoded, to reject it in the log."""
+"""Maximum length of an array in a request. Any transaction that a log can hold is decoded, to reject it in the log."""
 MAX_UNVERIFIED_ARRAY_ITEMS = 1_024
 """The decoder allocates for the items that a header claims, so longer arrays are decoded only from a complete item."""
 MAX_HEADER_BYTES = 256

@@ -10,8 +10,6 @@ secret and the cluster ID, and is keyed with the cluster key if there is one. So
 - With `etcd_token_ttl_ms`, a token also carries its signed expiry, and a token without one is invalid. The expiry is a
   wall-clock time, because the cluster time does not advance while the store is idle.
 - With `etcd_token_renewal`, each use postpones the expiry, only in the memory of the node that sees it, as in etcd.
-  Below `features.EXPIRING_TOKENS`, such a node also accepts a token without an expiry, because a client may log in at
-  an older member.
 - A backup is not sufficient to forge a token for a cluster with a cluster key, and a recovered cluster accepts no old
   token.
 """
@@ -26,7 +24,6 @@ from collections.abc import Callable
 
 from danube_raft.kv.accounts import Account
 from danube_raft.kv.users import LOGIN_CREDENTIAL_PREFIX, Users, password_credential_id
-from danube_raft.wire import features
 from danube_raft.wire.credentials import NodeKeys, derive_secret
 
 SIGNING_KEY_LABEL = "danube-raft tokens"
@@ -76,11 +73,10 @@ class Tokens:
         signature = hashlib.blake2b(payload, key=signing_key, digest_size=16).hexdigest()
         return f"{login_id}.{signature}".encode() + expiry_suffix
 
-    def verify(self, token: bytes, users: Users, feature_level: int = features.EXPIRING_TOKENS) -> str:
+    def verify(self, token: bytes, users: Users) -> str:
         """Return the login key that a token authenticates. For an invalid token, the result belongs to no user."""
         login_key, expiry_ns = self._verified_tokens.get(token) or self._verify_signature(token, users)
-        accepts_no_expiry = not self._ttl_ms or (self._renews_on_use and feature_level < features.EXPIRING_TOKENS)
-        if expiry_ns or not accepts_no_expiry:
+        if expiry_ns or self._ttl_ms:
             now_ns = self._wall_clock_ns()
             if expiry_ns <= now_ns and self._renewed_expiries_ns.get(token, 0) <= now_ns:
                 return LOGIN_CREDENTIAL_PREFIX

@@ -7,6 +7,8 @@ sent it. If it missed the rise of the level, the replicas would apply such write
 
 This release proposes no such write, and any batch of a node supersedes those of its earlier boots. The state lists the
 members that have yet to confirm. Each confirms once, so a member that fails later does not block `auth_enable`.
+
+Nodes of 0.12.0 wait for these confirmations too, and a member of 0.11.0 is still admitted (`NodeInfo.is_too_old`).
 """
 
 from __future__ import annotations
