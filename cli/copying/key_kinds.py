@@ -13,8 +13,8 @@ A name alone never decides, because applications use the same names: `/counters/
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 from danube_raft.errors import DanubeRaftError, InvalidArgument, PermissionDenied, ProtocolVersion
@@ -26,6 +26,7 @@ from danube_raft.wire.limits import MAX_KEY_BYTES, MAX_LISTED_KEYS
 from danube_raft.wire.lock_keys import is_ordinary_record
 
 if TYPE_CHECKING:
+    from danube_raft.client.core.pipeline import Job
     from danube_raft.client.record import Record
     from danube_raft.client.sync.store import MetadataStore
 
@@ -45,17 +46,36 @@ def find_private_leases(
     store: MetadataStore, records: Iterable[Record], consistency: Consistency = "linearizable"
 ) -> set[int]:
     """The leases of these records that are the TTL of their key now."""
-    from danube_raft.client.core.operation import build_request
-    from danube_raft.wire.lease_operations import PrivateLeasesOp
-
     keys = tuple(key_bytes(record.key) for record in records if record.lease)
+    batches = [keys[offset : offset + MAX_LISTED_KEYS] for offset in range(0, len(keys), MAX_LISTED_KEYS)]
     leases: set[int] = set()
     # During a rolling upgrade, a node may lack the operation. It is safe to take a TTL for the lease of a client.
     with suppress(ProtocolVersion):
-        for offset in range(0, len(keys), MAX_LISTED_KEYS):
-            op = PrivateLeasesOp(keys[offset : offset + MAX_LISTED_KEYS])
-            leases.update(store._send(build_request(op, lambda result: result.leases), consistency))  # noqa: SLF001
+        for batch_leases in _read_private_leases(store, batches, consistency):
+            leases.update(batch_leases)
     return leases - {0}
+
+
+def _read_private_leases(
+    store: MetadataStore, batches: list[tuple[bytes, ...]], consistency: Consistency
+) -> Iterator[tuple[int, ...]]:
+    """Yield the result for each batch. The requests are pipelined, which no public call does for this operation."""
+    from danube_raft.client.core.backlog import BulkBacklog
+    from danube_raft.client.core.operation import build_request
+    from danube_raft.wire.lease_operations import PrivateLeasesOp
+
+    def prepare(job: Job) -> None:
+        job.request = build_request(PrivateLeasesOp(job.item), lambda result: result.leases)
+
+    reader = store._create_input_reader(batches, BulkBacklog(prepare))  # noqa: SLF001
+    with reader, closing(store._run_pipelined(reader, consistency, stops_at_error=True)) as results:  # noqa: SLF001
+        for jobs in results:
+            if isinstance(jobs, DanubeRaftError):
+                raise jobs
+            for job in jobs:
+                if job.error is not None:
+                    raise job.error
+                yield job.result
 
 
 def may_be_counter(key: str | bytes, value: bytes, lease: int) -> bool:

@@ -5,6 +5,7 @@ import io
 import json
 import random
 import sys
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,7 +13,7 @@ from danube_raft import MetadataStore, Record
 from danube_raft.errors import Compacted
 from danube_raft.wire.byte_key import has_prefix, key_bytes, to_key
 from danube_raft_cli import output
-from danube_raft_cli.copying import cluster
+from danube_raft_cli.copying import cluster, key_kinds
 from danube_raft_cli.copying.dump_format import ExportedKey, format_dump
 from danube_raft_cli.output import print_lines
 
@@ -74,6 +75,23 @@ def test_import_finds_the_same_keys_by_list_and_by_gets(live_node, monkeypatch, 
         store.put_many((key, key) for key in stored_keys)
         versions = cluster.RestoreScope(store, b"", exact=False).current_versions_of(wanted_keys)
         assert [version[:2] for version in versions] == [(key, key) for key in wanted_keys if key in stored_keys]
+
+
+@pytest.mark.process
+def test_own_ttls_of_many_keys_are_found_without_a_round_trip_for_each_batch(live_node, monkeypatch):
+    """Over a slow link, these round trips would take most of an export's time."""
+    monkeypatch.setattr(key_kinds, "MAX_LISTED_KEYS", 2)
+    with MetadataStore(live_node.endpoint) as store:
+        lease = store.lease_grant(60_000)
+        for number in range(15):
+            store.put_with_ttl(f"/batches/{number}/own", 1, 60_000)
+            store.put(f"/batches/{number}/client", 1, lease=lease)
+        records = store.get_prefix("/batches/")
+
+        awaited_call = Mock(wraps=store._call)
+        monkeypatch.setattr(store, "_call", awaited_call)
+        assert key_kinds.find_private_leases(store, records) == {record.lease for record in records} - {lease}
+        assert awaited_call.call_count == 1
 
 
 def test_lines_before_an_error_are_flushed(monkeypatch):
