@@ -164,6 +164,19 @@ with MetadataStore({danube_node.endpoint!r}) as store:
     assert run_command(sys.executable, "-c", program).stdout == "1\n"
 
 
+def test_client_with_a_watch_closes_without_free_descriptors(danube_node):
+    program = f"""
+import faulthandler, resource
+from danube_raft import MetadataStore
+faulthandler.dump_traceback_later(30, exit=True)
+with MetadataStore({danube_node.endpoint!r}) as store:
+    next(store.watch("/a", from_revision=store.put("/a", 1).revision))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
+"""
+    completed = run_command(sys.executable, "-c", program)
+    assert (completed.returncode, completed.stderr) == (0, "")
+
+
 def test_check_for_descriptors_lists_no_directory_and_leaks_nothing(monkeypatch):
     descriptor_count = psutil.Process().num_fds()
     with monkeypatch.context() as patch:

@@ -251,8 +251,8 @@ class AsyncChannel:
         try:
             # This blocks until the last messages of the watches are sent.
             return run_blocking(self.loop, self.context.term)
-        except RuntimeError:
-            # The main thread has exited, so executors are no longer available.
+        except (OSError, RuntimeError):
+            # Python has no descriptor to import its executor, or the main thread has exited.
             self.context.term()
             shutdown_future = self.loop.create_future()
             shutdown_future.set_result(None)
