@@ -94,8 +94,9 @@ def test_mirror_without_a_watch_is_suspended_and_reloads_with_pauses(danube_node
 
 
 def test_further_watches_mirrors_and_locks_need_no_descriptors(danube_store, shortage):
-    with danube_store.mirror("/other") as other:
+    with danube_store.mirror("/other") as other, danube_store.lock("/other-lock"):
         other.wait(danube_store.put("/elsewhere", 1).revision)
+        until(lambda: danube_store.status()["watchers"] == 2, "both watches")
         shortage.is_active = True
         with danube_store.mirror("/a") as mirror, danube_store.watch("/a") as watch, danube_store.lock("/l"):
             mirror.wait(danube_store.put("/a", 1).revision)

@@ -1,13 +1,14 @@
 """Watches, mirrors, locks and leadership handles share their connections, and still do not delay each other."""
 
 import random
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import psutil
 import pytest
 
 from danube_raft import MetadataStore, State
 from danube_raft.client.aio.watch_connection import ConnectionLoss
+from danube_raft.testing.proxy import FROM_TARGET, Proxy
 from danube_raft.wire.limits import WATCH_CREDIT_BYTES
 from tests.support.nodes.real_node import until
 from tests.support.suite.seeds import series
@@ -15,7 +16,7 @@ from tests.support.suite.seeds import series
 LIMIT_MS = 30_000
 
 
-def test_service_needs_at_most_40_descriptors_and_survives_its_node(danube_cluster):
+def test_service_needs_at_most_44_descriptors_and_survives_its_node(danube_cluster):
     process = psutil.Process()
     descriptor_count = process.num_fds()
     with ExitStack() as stack:
@@ -36,7 +37,7 @@ def test_service_needs_at_most_40_descriptors_and_survives_its_node(danube_clust
 
         check_delivery("before")
         # A hedge or a bypass may be open for a moment.
-        until(lambda: process.num_fds() - descriptor_count <= 40, "at most 40 descriptors")
+        until(lambda: process.num_fds() - descriptor_count <= 44, "at most 44 descriptors")
 
         address = watches[0]._reader.stream._connection.link.endpoint
         (node,) = [node for node in danube_cluster.nodes if node.config.client_address == address]
@@ -54,6 +55,25 @@ def test_consumer_that_does_not_read_delays_no_other_and_loses_nothing(danube_no
             revisions.append(store.put("/a", value).revision)
             assert next(busy_watch).revision == revisions[-1]
         assert [next(idle_watch).revision for _ in revisions] == revisions
+
+
+def test_lock_notices_its_deleted_key_while_another_watch_catches_up(danube_node):
+    with (
+        MetadataStore(danube_node.endpoint) as other_store,
+        Proxy(danube_node.endpoint, bytes_per_s=50_000) as proxy,
+        MetadataStore(proxy.endpoint) as store,
+        closing(store.lock("/lock").open()) as lock,
+        store.watch("/backlog") as watch,
+    ):
+        until(lambda: other_store.status()["watchers"] == 1, "the lock's watch")
+        revisions = [other_store.put("/backlog", "x" * 10_000).revision for _ in range(60)]
+        received_bytes = proxy.forwarded_bytes(FROM_TARGET)
+        watch.changes(0)
+        until(lambda: proxy.forwarded_bytes(FROM_TARGET) > received_bytes + 2_000, "the start of the backlog")
+
+        other_store.delete(lock.key)
+        until(lambda: lock.state is State.LOST, "the loss")
+        assert proxy.forwarded_bytes(FROM_TARGET) < len(revisions) * 10_000 / 2
 
 
 def test_unread_events_are_bounded_by_credit(danube_store):

@@ -135,7 +135,8 @@ class AsyncChannel:
         """The event loop of the client, or None before its first use."""
         self.multiplexer = Multiplexer(self._ensure_link)
         self.context = open_context()
-        self.watch_connections: WatchConnections | None = None
+        self.watch_connections: dict[bool, WatchConnections] = {}
+        """By `WatchOptions.is_for_lock`."""
         self.timed_call_count = 0
         """The calls in flight whose latency is measured. See `record_arrival`."""
         self._drained_at = now_ms()
@@ -236,8 +237,8 @@ class AsyncChannel:
     def close(self) -> asyncio.Future[None]:
         """Fail the calls in flight and close the connections. The result is done once ZeroMQ's threads have exited."""
         self.multiplexer.abort("the store is closed")
-        if self.watch_connections is not None:
-            self.watch_connections.close()
+        for connections in self.watch_connections.values():
+            connections.close()
         self._timer.cancel()
         while self._link_pollers:
             _, poller = self._link_pollers.popitem()

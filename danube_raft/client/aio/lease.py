@@ -683,7 +683,9 @@ class AsyncLock(AsyncLease):
         while True:
             # `_keep_alive` detects unreachable nodes, so errors are ignored here.
             with suppress(DanubeRaftError):
-                records, _, watch = await self._store.list_and_watch(self.key, keys_only=True, exact=True)
+                records, _, watch = await self._store._list_and_watch(  # noqa: SLF001 -- internal to the client
+                    self.key, prev=False, keys_only=True, max_bytes=None, exact=True, is_for_lock=True
+                )
                 watch._raise_on_socket_shortage()  # noqa: SLF001 -- internal to the client
                 async with watch:
                     if not any(map(self._is_own_record, records)) or await self._wait_for_key_loss(watch):

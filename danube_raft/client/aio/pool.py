@@ -139,13 +139,14 @@ class AsyncPool:
         self.session = ClientSession()
         inherited_channel.abandon()
 
-    def get_watch_connections(self) -> WatchConnections:
-        """Return the connections of the client's watches. The client must be bound to its event loop."""
+    def get_watch_connections(self, *, is_for_lock: bool = False) -> WatchConnections:
+        """Return the connections of the locks' watches, or of all others. The client must be bound to its loop."""
         channel = self.channel
         assert channel.loop is not None
-        if channel.watch_connections is None:
-            channel.watch_connections = WatchConnections(channel.loop, channel.connect, self.session, self.endpoints)
-        return channel.watch_connections
+        if is_for_lock not in channel.watch_connections:
+            connections = WatchConnections(channel.loop, channel.connect, self.session, self.endpoints)
+            channel.watch_connections[is_for_lock] = connections
+        return channel.watch_connections[is_for_lock]
 
     def check_usable(self) -> asyncio.AbstractEventLoop:
         """The running loop. Raises Rejected if the store is closed or belongs to another loop."""

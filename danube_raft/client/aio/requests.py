@@ -435,9 +435,16 @@ class AsyncStoreBase:
         return await self._list_and_watch(prefix, prev, keys_only, max_bytes, exact)
 
     async def _list_and_watch(
-        self, prefix: str | bytes, prev: bool, keys_only: bool, max_bytes: int | None, exact: bool
+        self,
+        prefix: str | bytes,
+        prev: bool,
+        keys_only: bool,
+        max_bytes: int | None,
+        exact: bool,
+        is_for_lock: bool = False,
     ) -> Listing[AsyncWatch]:
         options = WatchOptions.create((prefix,), None, prev, keys_only, puts=True, deletes=True, exact=exact)
+        options = options._replace(is_for_lock=is_for_lock)
         query = RangeOp(prefix=prefix, keys_only=keys_only)
         if exact:
             key = to_key(prefix) if isinstance(prefix, bytes) else prefix

@@ -168,7 +168,8 @@ class AsyncWatch:
         loop = self._pool.check_usable()
         start = await self._wait_for_start()
         if start is not None and not self._closed:
-            self._stream = WatchStream(self._pool.get_watch_connections(), self._options, start, operator.call)
+            connections = self._pool.get_watch_connections(is_for_lock=self._options.is_for_lock)
+            self._stream = WatchStream(connections, self._options, start, operator.call)
             finalize(self, _close_stream, self._pool.owner, loop, self._stream).atexit = False
 
     async def _wait_for_start(self) -> WatchPosition | None:

@@ -1,4 +1,7 @@
-"""The connections of watches. All watches of a client at one node share one, which carries no other requests.
+"""The connections of watches, which carry no other requests.
+
+At each node, the watches of a client's locks share one, and all its other watches share another. On a narrow link, a
+lock would otherwise learn of its loss only after the backlog of every other watch.
 
 The event loop always reads it, and passes each response to the *receiver* that has sent the request: a watch
 (`watch_stream.py`) or a lag check (`watch_check.py`). Credit bounds what the node sends to each watch, so a slow
@@ -236,7 +239,7 @@ class WatchConnection:
 
 
 class WatchConnections:
-    """The watch connections of one client."""
+    """The connections of one client, either for its locks or for its other watches."""
 
     def __init__(
         self,

@@ -97,6 +97,8 @@ class WatchOptions(NamedTuple):
     """Whether the only prefix is a whole key."""
     consistency: wire.Consistency | None = None
     """The consistency level of the watch's requests. With `stale`, a node without a leader serves the watch."""
+    is_for_lock: bool = False
+    """Whether the watch reports the loss of a lock, which must not wait behind the events of other watches."""
 
     @staticmethod
     def create(
