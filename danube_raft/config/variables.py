@@ -1,8 +1,9 @@
 """Maps `DANUBE_RAFT_*` environment variables to settings, and detects misspelled variables.
 
 Every setting has an environment variable, as does almost every command-line option. Other software uses the prefix too,
-so an unknown variable is an error only if it misspells a name on which the reader depends: it has a typo, or another
-usual ending (`CLUSTER_KEY_PATH`). A variable that adds a word of its own (`CONFIG_HASH`) names something else.
+so an unknown variable is an error only if it misspells a name on which the reader depends: it has a typo, another usual
+ending (`CLUSTER_KEY_PATH`), or one more word before its end (`INITIAL_SEED_NODES`). A variable that ends with a word of
+its own (`CONFIG_HASH`) names something else.
 
 Kubernetes and Docker inject variables for each service or link whose name starts with `danube-raft`:
 https://kubernetes.io/docs/concepts/services-networking/service/#environment-variables. They never count as misspelled,
@@ -121,6 +122,13 @@ def _find_intended_name(name: str) -> str | None:
     for known_name in known_names:
         if name.replace("_", "") in _list_spellings(known_name):
             return known_name
+
+    words = name.split("_")
+    for index in range(len(words) - 1):
+        shorter_name = "_".join(words[:index] + words[index + 1 :])
+        if "_" in shorter_name and shorter_name in setting_descriptions():
+            return shorter_name
+
     candidates = [known_name for known_name in known_names if known_name.count("_") >= name.count("_")]
     return closest_name(name, candidates, MIN_TYPO_SIMILARITY) if candidates else None
 
