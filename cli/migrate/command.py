@@ -46,7 +46,7 @@ def import_(
     follow: Annotated[bool, typer.Option("--follow", help="Keep copying changes from that etcd until Ctrl-C.")] = False,
     lease_ttl: Annotated[
         str | None,
-        duration_option("Expire the keys that had a lease after this time. [default: the TTLs in the file]"),
+        duration_option("Expire the keys whose lease has ended after this time. [default: the TTLs in the file]"),
     ] = None,
     include_leased: IncludeLeasedOption = False,
     skip_unsupported: SkipUnsupportedOption = False,
