@@ -44,7 +44,7 @@ def ui(
 
     \b
     To run it on a remote host, choose a port and forward it:
-      ssh -L 7950:127.0.0.1:7950 host1 danube-raft ui --port 7950 --no-browser
+      ssh -t -L 7950:127.0.0.1:7950 host1 danube-raft ui --port 7950 --no-browser
     """
     from danube_raft.client.core.keyring import Keyring
 
