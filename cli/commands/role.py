@@ -224,7 +224,7 @@ def enable(settings: Settings) -> None:
 def disable(settings: Settings) -> None:
     """Disable authentication on the etcd port.
 
-    A cluster with a cluster key still requires credentials from other hosts.
+    A cluster with a cluster key still requires credentials.
     """
     with settings.store() as store:
         store.disable_auth()

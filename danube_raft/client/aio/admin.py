@@ -564,7 +564,7 @@ class AsyncAdminStore(AsyncStoreBase):
     async def disable_auth(self) -> None:
         """Disable authentication on the etcd port.
 
-        A cluster with a cluster key still requires credentials from clients on other hosts.
+        A cluster with a cluster key still requires credentials.
         """
         await self._send(build_request_without_result(AuthDisableOp()))
 

@@ -562,7 +562,7 @@ class AdminStore(StoreBase):
     def disable_auth(self) -> None:
         """Disable authentication on the etcd port.
 
-        A cluster with a cluster key still requires credentials from clients on other hosts.
+        A cluster with a cluster key still requires credentials.
         """
         self._send(build_request_without_result(AuthDisableOp()))
 
