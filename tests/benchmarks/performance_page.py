@@ -45,6 +45,7 @@ SCENARIO_TITLES = {
     "follower-isolated": "A follower is partitioned from its peers",
     "leader-off": "The leader's host loses power",
     "all-fsync:30": "Every fsync takes 30 ms",
+    "all-stall:3000": "All disks stall for 3 s",
     "failover:400": "The leader is killed, on slow disks",
     "cold-start:400": "All nodes restart, on slow disks",
 }

@@ -2,7 +2,6 @@
 
 import math
 import statistics
-from collections import defaultdict
 from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -14,6 +13,7 @@ from tests.benchmarks import clients, comparison, neighbors, performance_page, t
 from tests.benchmarks.build import ROOT
 from tests.benchmarks.comparison import Step
 from tests.benchmarks.danube_cluster import DanubeCluster
+from tests.benchmarks.features import report as features
 from tests.benchmarks.results import Results, Run
 from tests.benchmarks.sick_node.availability_report import ALL_SERVE
 from tests.benchmarks.systems import ORDINARY_DELAY_MS, ORDINARY_FSYNC_MS
@@ -154,7 +154,10 @@ def test_performance_docs_match_recorded_benchmark_results():
         results = Results.read(RECORDS / name)
         assert all(run.figures for run in results.runs)
         assert performance_page.format_comparison_table(results) in page
-    assert performance_page.format_sick_node_table(Results.read(RECORDS / "sick-node.json")) in page
+    assert features.format_overview(Results.read(RECORDS / "features.json").runs) in page
+    sick_node = Results.read(RECORDS / "sick-node.json")
+    sick_node.extend(Results.read(RECORDS / "sick-node-native.json").runs)
+    assert performance_page.format_sick_node_table(sick_node) in page
     narrow = {(run.case, run.system): run.figures for run in Results.read(RECORDS / "narrow-links.json").runs}
     for case, figure in (("stall-1gbit", "recovery_s"), ("catch-up", "catch_up_s")):
         assert f"| {narrow[case, 'etcd'][figure]:.1f} s | {narrow[case, 'danube-raft'][figure]:.1f} s |" in page
@@ -176,29 +179,37 @@ def test_committed_charts_match_recorded_benchmark_results():
     assert [ET.fromstring(svg).tag for svg in charts.values()] == ["{http://www.w3.org/2000/svg}svg"] * len(charts)
 
 
-@pytest.mark.parametrize("client", ["go", "rust", "python"])
-def test_readme_quotes_recorded_ratios_of_headline_runs(client):
+def read_readme_row(title):
+    (row,) = (line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith(f"| {title} |"))
+    return [float(cell.strip(" *")) for cell in row.split("|")[2:-1]]
+
+
+@pytest.mark.parametrize(
+    ("title", "delay_ms", "case"),
+    [
+        ("Puts of 1,000 clients", 0, "put-1000"),
+        ("Puts of one client, 60 ms between the nodes", 60, "put-1"),
+        ("Puts of 30 clients, 1 ms between the nodes", 1, "put-30"),
+        ("Puts of one client on loopback", 0, "put-1"),
+    ],
+)
+def test_readme_quotes_recorded_ratios_of_puts(title, delay_ms, case):
     results = Results.read(RECORDS / "throughput.json")
-    columns = (0, "put-1"), (1, "put-1"), (0, "put-1000"), (60, "put-1")
-    steps = [Step(delay_ms, client, case) for delay_ms, case in columns]
-    assert {len(table.ratios(results, step)) for step in steps} == {5}, "the README names the number of rounds"
-    cells = [table.format_median_and_range(table.ratios(results, step), "{:.2f}".format) for step in steps]
-    (row,) = (line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith(f"| {client.title()}:"))
-    assert row.endswith(f"| {' | '.join(cells)} |")
+    ratios = [table.ratios(results, Step(delay_ms, client, case)) for client in ("go", "python", "rust")]
+    assert read_readme_row(title) == [round(statistics.median(each), 2) for each in ratios]
 
 
-@pytest.mark.slow
-def test_readme_quotes_recorded_results_of_faults():
-    runs = [run for path in RECORDS.glob("*.json") for run in Results.read(path).runs if run.client == "go"]
-    columns = []
-    for system in ("danube-raft", "etcd"):
-        figures = defaultdict(list)
-        for run in runs:
-            if run.system == system:
-                figures[run.case.partition(":")[0]].append(run.figures)
-        is_served = [each.get(ALL_SERVE, math.inf) <= 10 for each in figures["leader-faults"]]
-        failed_percent = statistics.median(each["failed_percent"] for each in figures["leader-hang"])
-        p99_ms = statistics.median(each["p99_ms"] for each in figures["follower-fsync"])
-        columns.append((f"{sum(is_served)} of {len(is_served)}", f"{failed_percent:.0f} %", f"{p99_ms:,.0f} ms"))
-    for cells in zip(*columns, strict=True):
-        assert f"| {' | '.join(cells)} |\n" in (ROOT / "README.md").read_text()
+def test_readme_quotes_recorded_ratios_of_features():
+    interfaces = features.group_rows(Results.read(RECORDS / "features.json").runs)
+    columns = [interfaces[name] for name in ("go", "asyncio", "rust")]
+    means = [features.mean_ratio(rows, "danube-raft") for rows in columns]
+    lowest = [min(statistics.median(row.ratios("danube-raft")) for row in rows) for rows in columns]
+    assert read_readme_row("All features, geometric mean") == pytest.approx(means, abs=0.005)
+    assert read_readme_row("The slowest feature") == pytest.approx(lowest, rel=0.03)
+
+
+def test_readme_quotes_recorded_failures_of_a_hung_disk():
+    runs = Results.read(RECORDS / "sick-node.json").runs
+    failed = {run.system: run.figures["failed_percent"] for run in runs if run.case == "leader-hang"}
+    sentence = f"{failed['danube-raft']:.0f} % of its requests fail, and {failed['etcd']:.0f} % of etcd's"
+    assert sentence in (ROOT / "README.md").read_text()

@@ -12,6 +12,7 @@ import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
+from itertools import product
 from pathlib import Path
 
 from tests.benchmarks import build
@@ -147,4 +148,6 @@ def _print_tables(results: Results) -> int:
         print(report.format_costs(results.runs, [Case(*case) for case in conditions["skipped"]]))
     else:
         print(report.format_rates(results.runs))
+        if {(run.system, run.client) for run in results.runs} >= set(product((DANUBE, ETCD), INTERFACES)):
+            print(f"\n### Overview\n\n{report.format_overview(results.runs)}")
     return 0 if all(run.figures for run in results.runs) else 1

@@ -15,6 +15,7 @@ from tests.benchmarks.results import Run
 from tests.benchmarks.systems import BASELINE, DANUBE, ETCD, Figures
 
 MISSING, FAILED = "–", "failed"
+INTERFACE_TITLES = {"go": "Go", "asyncio": "asyncio", "python": "Python", "rust": "Rust", "req": "REQ", "cli": "CLI"}
 COSTS_LEGEND = (
     "Each cell has the large size, and then ten times that. CPU time is per timed operation. It includes the job's "
     "preparation and warm-up, which weigh more where a run has few operations."
@@ -83,6 +84,30 @@ def format_rates(runs: Sequence[Run]) -> str:
     return "\n\n".join(parts)
 
 
+def format_overview(runs: Sequence[Run]) -> str:
+    """The table of the performance page: the median ratios of each feature, by interface, with their geometric mean."""
+    interfaces = group_rows(runs)
+    columns = [interfaces[name] for name in INTERFACE_TITLES]
+    lines = []
+    for feature in dict.fromkeys(run.case for run in runs):
+        sizes = sorted({run.x for run in runs if run.case == feature})
+        cells = [[row for row in rows if row.feature == feature] for rows in columns]
+        name = f"`{feature}`, {'/'.join(f'{size:,}' for size in sizes)} {FEATURES[feature].unit}"
+        lines.append([name, *("/".join(map(_format_median_ratio, rows)) or MISSING for rows in cells)])
+    lines.append(["**Geometric mean**", *(_format_ratio(mean_ratio(rows, DANUBE)) for rows in columns)])
+    return _format_table(["Feature and sizes", *INTERFACE_TITLES.values()], lines)
+
+
+def mean_ratio(rows: Sequence[Row], store: str) -> float:
+    """The geometric mean of the rows' median ratios to etcd."""
+    return statistics.geometric_mean(statistics.median(ratios) for row in rows if (ratios := row.ratios(store)))
+
+
+def _format_median_ratio(row: Row) -> str:
+    ratios = row.ratios(DANUBE)
+    return _format_ratio(statistics.median(ratios)) if ratios else MISSING
+
+
 def format_costs(runs: Sequence[Run], skipped: Sequence[Case]) -> str:
     """A table for each interface, with the costs at the large size and at ten times that."""
     header = ["feature", "store", "size", *COST_TITLES.values()]
@@ -121,7 +146,7 @@ def _summarize(rows: Sequence[Row], store: str) -> list[str]:
     medians = [(statistics.median(ratios), row) for row in rows if (ratios := row.ratios(store))]
     if not medians:
         return ["0", MISSING, MISSING]
-    mean = statistics.geometric_mean(ratio for ratio, _ in medians)
+    mean = mean_ratio(rows, store)
     worst_ratio, worst = min(medians, key=lambda pair: pair[0])
     return [str(len(medians)), _format_ratio(mean), f"{_format_ratio(worst_ratio)}: {worst.feature}, {worst.size:,}"]
 
