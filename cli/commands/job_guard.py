@@ -171,8 +171,10 @@ def _run_command(command: Command, guard_pid: int, detach_pipe: tuple[int, int],
         _set_name("dr-job-launcher")
         command.launcher()
     else:
+        # A process can inherit a variable without a name, which Python refuses to pass on.
+        env = {name: value for name, value in command.env.items() if name}
         with _reporting_start_error(error_fd):
-            os.execvpe(command.arguments[0], list(command.arguments), command.env)  # noqa: S606 -- the user's command
+            os.execvpe(command.arguments[0], list(command.arguments), env)  # noqa: S606 -- the user's command
 
 
 def _set_name(name: str) -> None:

@@ -2,8 +2,8 @@
 
 Every setting has an environment variable, as does almost every command-line option. Other software uses the prefix too,
 so an unknown variable is an error only if it misspells a name on which the reader depends: it has a typo, another usual
-ending (`CLUSTER_KEY_PATH`), or one more word before its end (`INITIAL_SEED_NODES`). A variable that ends with a word of
-its own (`CONFIG_HASH`) names something else.
+ending (`CLUSTER_KEY_PATH`), or a filler word (`INITIAL_SEED_NODES`). A variable that adds a word of its own
+(`CONFIG_HASH`) names something else.
 
 Kubernetes and Docker inject variables for each service or link whose name starts with `danube-raft`:
 https://kubernetes.io/docs/concepts/services-networking/service/#environment-variables. They never count as misspelled,
@@ -45,6 +45,8 @@ _SYNONYMS_BY_ENDING = {
     ),
 }
 """Other usual ways to write the end of a name."""
+_FILLER_WORDS = ("cluster", "initial", "node", "raft", "tls")
+"""Words that a name may gain without naming something else."""
 
 CLI_VARIABLES = frozenset(
     """
@@ -124,9 +126,9 @@ def _find_intended_name(name: str) -> str | None:
             return known_name
 
     words = name.split("_")
-    for index in range(len(words) - 1):
+    for index, word in enumerate(words[:-1]):
         shorter_name = "_".join(words[:index] + words[index + 1 :])
-        if "_" in shorter_name and shorter_name in setting_descriptions():
+        if word in _FILLER_WORDS and shorter_name in setting_descriptions():
             return shorter_name
 
     candidates = [known_name for known_name in known_names if known_name.count("_") >= name.count("_")]

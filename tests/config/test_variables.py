@@ -77,7 +77,8 @@ def test_every_setting_with_one_typo_is_detected():
     "name",
     [*("ENDPOINT", "KEYFILE", "ADMIN_KEY_FILE", "IMAGE", "TAG", "HOME", "HOST", "PORT", "URL", "USER", "PASSWORD"),
      *("NAME", "CLUSTER", "CLUSTER_SIZE", "REPLICAS", "HEALTH_PORT", "CLIENT_PORT", "BACKUP_BUCKET", "TEST_TABLE"),
-     *("DATA_DIR_SIZE", "SEED_NODES_COUNT", "CLUSTER_KEY_FILE_HASH", "CLUSTER_KEY_HASH", "BACKUP_FILE", "SEED")],
+     *("DATA_DIR_SIZE", "SEED_NODES_COUNT", "CLUSTER_KEY_FILE_HASH", "CLUSTER_KEY_HASH", "BACKUP_FILE", "SEED"),
+     *("OPERATOR_LOG_LEVEL", "BACKUP_STAGING_DIR")],
 )  # fmt: skip
 def test_variable_of_a_client_or_a_script_does_not_stop_a_node(monkeypatch, name):
     monkeypatch.setenv(f"DANUBE_RAFT_{name}", "1")

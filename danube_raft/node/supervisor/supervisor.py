@@ -68,7 +68,7 @@ from danube_raft.wire.local import (
     StatusReport,
     SupervisorReport,
 )
-from danube_raft.wire.status import OTHER_CAUSE, OUT_OF_MEMORY, ProcessStatus, SupervisorDiagnostics
+from danube_raft.wire.status import OUT_OF_MEMORY, ProcessStatus, SupervisorDiagnostics
 
 PROGRESS_LOG_INTERVAL_MS = 5_000
 """The interval between progress log lines during a long operation."""
@@ -119,8 +119,8 @@ class Supervisor:
         self._stop_descriptors = stop_descriptors
         self._children: list[Child] = []
         self._error: errors.DanubeRaftError | None = None
-        self._failure = ("", "", OTHER_CAUSE)
-        """The process that ended this boot epoch, the cause and its code, as in `Restart`."""
+        self._failure = Restart()
+        """What has ended this boot epoch. Its `reason` is in the `BootOutcome`."""
         self._data_loss_reason = ""
         """Describes the vote or entries that the disk has lost. If set, the next start assigns a new node ID."""
         self._has_printed_ready_line = False
@@ -148,7 +148,7 @@ class Supervisor:
     def _run_boot_epochs(self) -> int:
         try:
             while (outcome := self._start_and_monitor_processes()) is not None:
-                self._view.record_exit(Restart(outcome.reason, *self._failure))
+                self._view.record_exit(self._failure._replace(reason=outcome.reason))
                 self._systemd.notify_status(f"restarting: {outcome.reason}")
                 with self._explain_disk_wait():
                     self._kill_children()
@@ -210,7 +210,7 @@ class Supervisor:
         started_at = monotonic_ms()
         has_spawned = False
         self._error = None
-        self._failure = ("", "", OTHER_CAUSE)
+        self._failure = Restart()
         self._ready_at = 0
         self._sent_diagnostics = {}
 
@@ -222,13 +222,13 @@ class Supervisor:
             reason = self._monitor()
         except errors.Fatal as error:
             self._error = error
-            self._failure = (SUPERVISOR, errors.code_name(type(error)), OTHER_CAUSE)
+            self._failure = Restart(process=SUPERVISOR, cause=errors.code_name(type(error)))
             reason = error.message
 
         if reason is None:
             return None
         has_served = self._view.has_served if self._config.has_client_port else self._has_notified_systemd_ready
-        _, _, code = self._failure
+        code = self._failure.code
         return BootOutcome(
             reason, self._error, started_at, self._ready_at, monotonic_ms(), has_spawned, has_served, code
         )
@@ -321,11 +321,11 @@ class Supervisor:
                 with self._explain_disk_wait():
                     return self._describe_root_cause_exit(exited_child)
             if self._can_leave_read_only(now):
-                self._failure = ("", "", SPACE_AVAILABLE)
+                self._failure = Restart(code=SPACE_AVAILABLE)
                 return "disk space is available again"
             stuck_child = next((child for child in self._children if child.view.is_stuck(now)), None)
             if stuck_child is not None:
-                self._failure = (stuck_child.name, stuck_child.failure_cause(), OTHER_CAUSE)
+                self._failure = Restart(process=stuck_child.name, cause=stuck_child.failure_cause())
                 return stuck_child.dump_stacks(now)
 
     def _can_leave_read_only(self, now: int) -> bool:
@@ -372,7 +372,9 @@ class Supervisor:
         failed_child = root_cause or kill_failed_child(children) or find_crashed_child(children) or exited_child
         if is_lost_connection_the_only_failure(children):
             failed_child.error = self._out_of_memory_detector.diagnose_lost_connection() or failed_child.error
-        self._failure = (failed_child.name, failed_child.failure_cause(), failed_child.restart_code())
+        self._failure = Restart(
+            process=failed_child.name, cause=failed_child.failure_cause(), code=failed_child.restart_code()
+        )
         if isinstance(failed_child.error, errors.OutOfMemory):
             self._error = failed_child.error
         return f"{failed_child.describe_exit()}"

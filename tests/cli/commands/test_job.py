@@ -185,6 +185,12 @@ def test_signal_during_the_start_reaches_the_job(run_live):
     assert owner.returncode == 8
 
 
+def test_command_runs_although_a_variable_has_no_name(run_live):
+    arguments = [*CLI, "lock", "/nameless", "--", "echo", "ran"]
+    output = subprocess.check_output(arguments, env={**os.environ, "": "x"}, timeout=TIMEOUT_S)
+    assert output == b"ran\n"
+
+
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("setpriv"), reason="needs root and setpriv")
 def test_daemon_of_another_user_does_not_hold_the_lock(run_live, store):
     service = START_SERVICE.replace("setsid", "setpriv --reuid 65534 setsid")

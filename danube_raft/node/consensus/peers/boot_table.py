@@ -65,8 +65,11 @@ class BootTable:
     def is_admitted(self, header: peer.Header, address: str) -> bool:
         """Every message from a peer takes this path, so it makes no further call."""
         boot = self._admitted.get(header.sender)
-        is_same_boot = boot == (header.boot_epoch, header.boot_nonce, address, False)
-        return is_same_boot and not self._responders[header.sender].is_too_old
+        return (
+            boot is not None
+            and (boot.epoch, boot.nonce, boot.address) == (header.boot_epoch, header.boot_nonce, address)
+            and not self._responders[header.sender].is_too_old
+        )
 
     def admit(self, header: peer.Header, address: str) -> Admission:
         """Admit the sender's boot in place of the previous one, if the invariant allows it."""
