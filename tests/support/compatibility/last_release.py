@@ -34,6 +34,7 @@ TEST_REWRITES = {
     r'"lock", "election"}': '"lock", "election", "with_options"}',
     r'Election: {"campaign"}': 'Election: {"campaign", "observe"}',
     r"def _status\(self\)": "def _status(self, *_)",
+    r'"_status", lambda:': '"_status", lambda *_:',
 }
 """Patterns and replacements for the release's tests, which forbid new names, arguments and non-blocking methods."""
 EXCEPTIONS = {
