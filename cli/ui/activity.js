@@ -44,6 +44,7 @@ function describeConnections(row, sort) {
   if (!row.connections) return "sum of all its connections";
   if (row.connections === 1) return `1 connection, from port ${row.port}`;
   const sum = `sum of ${plural(row.connections, "connection")}`;
+  // Watches are a count, and the other columns are rates. With a total of zero, no port is the busiest.
   const isColumnZero = (row[`${sort}_per_s`] ?? row[sort]) === 0;
   return isColumnZero ? sum : `${sum}; most ${sort} from port ${row.port}`;
 }

@@ -397,15 +397,17 @@ class UiApi:
         return record_json(version_at(self._store, key, parse_number(query.get("at", ""))), None)
 
     def check_revision(self, fields: Query) -> dict[str, Any]:
-        """The state of a key before a write, which fails like that write unless the mod_revision equals `revision`."""
+        """The version of a key before a write. Raises that write's conflict unless the mod_revision is `revision`."""
         key = to_key(key_field(fields, "key"))
         revision = parse_number(fields.get("revision", ""))
         record = self._store.get(key)
-        if (0 if record is None else record.mod_revision) != revision:
+        current_revision = 0 if record is None else record.mod_revision
+        if current_revision != revision:
             raise self._describe_conflict(key, revision)
-        return (
-            {"version": 0} if record is None else {"version": record.version, "create_revision": record.create_revision}
-        )
+
+        if record is None:
+            return {"version": 0}
+        return {"version": record.version, "create_revision": record.create_revision}
 
     def put(self, fields: Query) -> dict[str, Any]:
         """Write a key if its mod_revision still equals `revision` (0: the key must not exist). The key keeps its lease.

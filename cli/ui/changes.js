@@ -87,7 +87,7 @@ function showNewer(log, {events, revision, is_complete, history_start}) {
   showSummary(log);
 }
 
-// Nobody could read a row, or reach its link, in a table that keeps moving.
+// A user cannot read a row, or reach its link, in a table that keeps moving.
 const findPause = () =>
   (isPaused() && "press Resume to continue") ||
   ($("view-changes").hidden && "the view is hidden") ||

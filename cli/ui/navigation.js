@@ -36,18 +36,23 @@ export function goTo(hash, {replace = false} = {}) {
 }
 
 async function followTraversal() {
-  // A typed URL has no state yet. It is a new entry, unless it is the current URL, which the open tab links to.
+  // A typed URL has no state yet. It is a new entry, unless it is the current URL, which the active tab links to.
   const isTyped = history.state === null;
   const isCurrent = location.hash === document.querySelector("nav [aria-current]").hash;
   const newPosition = history.state ?? (isCurrent ? position : position + 1);
   history.replaceState(newPosition, "");
+
+  // Reversing a cancelled step is a traversal too, which ends at the entry that is still shown.
   if (newPosition === position) return;
   if (!router.canOpen(currentRoute())) return history.go(position - newPosition);
 
   leaveEntry(newPosition);
   await showRoute();
-  const bookmark = !isTyped && position === newPosition && bookmarks.get(position);
-  if (!bookmark) return;
+
+  const hasMovedOn = position !== newPosition;
+  const bookmark = bookmarks.get(newPosition);
+  // The bookmark at the position of a typed URL belongs to an entry that the browser has dropped.
+  if (isTyped || hasMovedOn || !bookmark) return;
   bookmark.focused.deref()?.focus({preventScroll: true});
   scrollTo(0, bookmark.top);
 }

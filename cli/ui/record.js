@@ -43,6 +43,7 @@ export const confirmDiscard = () => !hasEdits() || confirm(`Discard your unsaved
 // look like its result. Returns the key's version and create_revision.
 const checkRevision = ({key_id, revision}) =>
   callApi("check_revision", {}, {change: {key_id, revision}, timeoutMs: WRITE_TIMEOUT_MS}).catch(error => {
+    // The write itself has not been sent.
     throw Object.assign(error, {isUncertain: false});
   });
 
