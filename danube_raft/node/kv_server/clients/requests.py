@@ -121,12 +121,13 @@ def _is_backup_lease_conflict(envelope: Envelope, status: int) -> bool:
     return status == LeaseExists.code and is_from_superuser(envelope)
 
 
-def _split_into_bodies(replies: list[bytes]) -> list[list[bytes]]:
+def _split_into_bodies(replies: list[bytes], split_index: int) -> list[list[bytes]]:
+    """Start a new body where one would get too large, and at `split_index`."""
     bodies: list[list[bytes]] = []
     size = 0
-    for reply in replies:
+    for index, reply in enumerate(replies):
         size += len(reply)
-        if not bodies or size > BODY_FLUSH_THRESHOLD_BYTES:
+        if index in (0, split_index) or size > BODY_FLUSH_THRESHOLD_BYTES:
             bodies.append([])
             size = len(reply)
         bodies[-1].append(reply)
@@ -157,6 +158,7 @@ class Replies:
         self.observe: Callable[[ClientRequest, int, int, WireArray], None] = lambda *_: None
         """Receives the request, status, revision and result, if the request has failed or has a `logged_sender`."""
         self.unsent_by_envelope: dict[Envelope, list[bytes]] = {}
+        self._split_index_by_envelope: dict[Envelope, int] = {}
         self._pack = codec.packer()
 
     def add(
@@ -217,6 +219,11 @@ class Replies:
     ) -> None:
         self.add(envelope, request_id, error.code, revision, (error.message, error.details), request)
 
+    def split_here(self, envelope: Envelope) -> None:
+        """Send a connection's responses so far in another body than those that follow. Only the last call counts."""
+        if envelope in self.unsent_by_envelope:
+            self._split_index_by_envelope[envelope] = len(self.unsent_by_envelope[envelope])
+
     def flush(self, outbox: list[tuple[str, Any]]) -> None:
         """Move all responses to `outbox` as messages to clients."""
         for envelope, replies in self.unsent_by_envelope.items():
@@ -225,8 +232,11 @@ class Replies:
 
             size = sum(map(len, replies))
             self.sent_bytes += size
-            for body_parts in (replies,) if size <= BODY_FLUSH_THRESHOLD_BYTES else _split_into_bodies(replies):
-                outbox.append((edge, (envelope, b"".join(body_parts))))  # noqa: PERF401 -- faster for one body
+            if size <= BODY_FLUSH_THRESHOLD_BYTES and envelope not in self._split_index_by_envelope:
+                outbox.append((edge, (envelope, b"".join(replies))))
+            else:
+                bodies = _split_into_bodies(replies, self._split_index_by_envelope.pop(envelope, 0))
+                outbox += [(edge, (envelope, b"".join(body_parts))) for body_parts in bodies]
         self.unsent_by_envelope = {}
 
 
