@@ -23,10 +23,10 @@ from functools import partial
 from danube_raft.client.aio.timer import Timer
 from danube_raft.client.aio.watch_check import WatchCheck
 from danube_raft.client.aio.watch_connection import ConnectionLoss, WatchConnection, WatchConnections
-from danube_raft.client.core.call import ATTEMPT_TIMEOUT_MS
 from danube_raft.client.core.callback import get_callback_runner
 from danube_raft.client.core.endpoints import CONNECT_TIMEOUT_MS
 from danube_raft.client.core.link import now_ms
+from danube_raft.client.core.time_limits import MAX_ATTEMPT_TIMEOUT_MS
 from danube_raft.client.core.watch_protocol import WatchOptions, WatchPosition, WatchProtocol
 from danube_raft.errors import ClusterIdMismatch, DanubeRaftError, Overloaded
 from danube_raft.wire import client as wire
@@ -303,7 +303,7 @@ class WatchStream:
             pacing.end_outage()
             return
         if loss.has_timed_out:
-            self._connect_timeout_ms = min(2 * self._connect_timeout_ms, ATTEMPT_TIMEOUT_MS)
+            self._connect_timeout_ms = min(2 * self._connect_timeout_ms, MAX_ATTEMPT_TIMEOUT_MS)
         pacing.record_failure(self._endpoint_index, len(self._endpoints.addresses), self.protocol.random, now)
         # The jitter spreads the clients of the node over a time that grows with their number.
         self.protocol.retry_at += self.protocol.random.uniform(0, pacing.slack_ms(now))
