@@ -69,12 +69,20 @@ def client_manifest() -> str:
     return "".join(kept_sections) + "\n[lib]\ntest = false\ndoctest = false\n"
 
 
+def copy_files(source: Path, target: Path) -> None:
+    """Copy a tree without its timestamps and modes, because it may be read-only."""
+    for path in filter(Path.is_file, source.rglob("*")):
+        copy = target / path.relative_to(source)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(path, copy)
+
+
 def copy_crate(target: Path) -> None:
     """Replace the copy of the crate and the client. The new timestamps make Cargo rebuild them."""
     if target.exists():
         shutil.rmtree(target)
-    shutil.copytree(CRATE, target, copy_function=shutil.copyfile)
-    shutil.copytree(CLIENT / "src", target / "client/src", copy_function=shutil.copyfile)
+    copy_files(CRATE, target)
+    copy_files(CLIENT / "src", target / "client/src")
     (target / "client/Cargo.toml").write_text(client_manifest(), "utf-8")
 
 

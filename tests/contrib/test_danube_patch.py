@@ -1,5 +1,7 @@
 """contrib/danube/patch.py on generated checkouts, because the tests have no Danube."""
 
+import shutil
+import stat
 import subprocess
 import sys
 import tomllib
@@ -29,8 +31,8 @@ def read_tree(root):
     return {path.relative_to(root).as_posix(): path.read_bytes() for path in root.rglob("*") if path.is_file()}
 
 
-def run_patch(root):
-    return subprocess.run([sys.executable, PATCH, root], capture_output=True, text=True, timeout=60, check=False)
+def run_patch(root, script=PATCH):
+    return subprocess.run([sys.executable, script, root], capture_output=True, text=True, timeout=60, check=False)
 
 
 @pytest.mark.parametrize(("version", "newline"), [("0.22.0", "\n"), ("0.23.0", "\r\n"), ("1.0.0-rc1", "\n")])
@@ -72,6 +74,18 @@ def test_second_run_replaces_an_outdated_copy(tmp_path):
 
     assert run_patch(tmp_path).returncode == 0
     assert read_tree(tmp_path) == patched
+
+
+def test_copy_of_a_read_only_source_is_writable(tmp_path):
+    source = tmp_path / "source"
+    for name in ("contrib/danube", "clients/rust"):
+        shutil.copytree(PATCH.parents[2] / name, source / name, ignore=shutil.ignore_patterns("target"))
+    for path in source.rglob("*"):
+        path.chmod(0o555)
+    make_checkout(tmp_path)
+
+    assert run_patch(tmp_path, source / "contrib/danube/patch.py").returncode == 0
+    assert all(path.stat().st_mode & stat.S_IWUSR for path in (tmp_path / COPY).rglob("*"))
 
 
 @pytest.mark.parametrize(
