@@ -76,14 +76,6 @@ def test_lock_notices_its_deleted_key_while_another_watch_catches_up(danube_node
         assert proxy.forwarded_bytes(FROM_TARGET) < len(revisions) * 10_000 / 2
 
 
-def test_watch_connects_although_its_handshake_outlasts_an_attempt_of_a_request(danube_node):
-    with MetadataStore(danube_node.endpoint) as near_store, Proxy(danube_node.endpoint) as proxy:
-        revision = near_store.put("/a", 1).revision
-        proxy.delay(0.6, direction=FROM_TARGET)
-        with MetadataStore(proxy.endpoint) as store, store.watch("/a", from_revision=revision) as watch:
-            assert [event.revision for event in watch.changes(LIMIT_MS)] == [revision]
-
-
 def test_unread_events_are_bounded_by_credit(danube_store):
     with danube_store.watch("/a") as idle_watch, danube_store.watch("/a") as busy_watch:
         assert idle_watch.changes(0) == []

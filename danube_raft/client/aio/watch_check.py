@@ -166,14 +166,15 @@ class WatchCheck:
         # The node may have rejected the check.
         self._send_check(now)
         self._hedge_at = math.inf
-        self._abandon_at = now + self._timeout_ms(now)
+        timeout_ms = self._connection.connect_duration_ms + self._timeout_ms(now)
+        self._abandon_at = now + timeout_ms
 
         other_addresses = [address for address in self._endpoints.addresses if address != self._address]
         if other_addresses:
             address = other_addresses[self._hedge_count % len(other_addresses)]
             self._hedge_count += 1
             with suppress(Rejected):  # the process cannot open another socket
-                self._hedge = _Hedge(self._connections, address, self._timeout_ms(now), self._move_watches)
+                self._hedge = _Hedge(self._connections, address, timeout_ms, self._move_watches)
 
     def _abandon(self) -> None:
         """End the check in flight, if there is one."""

@@ -70,7 +70,7 @@ class WatchConnection:
         self,
         loop: asyncio.AbstractEventLoop,
         link: Link,
-        connect_deadline: float,
+        connect_timeout_ms: float,
         on_close: Callable[[WatchConnection], None],
     ) -> None:
         self.link = link
@@ -80,6 +80,8 @@ class WatchConnection:
         self.is_suspect = False
         """Whether a request has timed out since the last response. A proxy may be dropping everything."""
         self.connected_at = math.inf
+        self.connect_duration_ms = 0
+        """How long it took to connect, which indicates how long another node may take."""
         self.events_at = -math.inf
         """When a watch last received events, behind which other responses may be waiting."""
         self.received_bytes = 0
@@ -90,7 +92,8 @@ class WatchConnection:
         self._receivers_by_request_id: dict[int, Receiver] = {}
         self._unsent_requests: deque[bytes] = deque()
         self._is_poll_scheduled = False
-        self._connect_deadline = connect_deadline
+        self._opened_at = now_ms()
+        self._connect_deadline = self._opened_at + connect_timeout_ms
         self._connect_timer = Timer(loop)
 
         self._descriptors = link.descriptors()
@@ -181,6 +184,7 @@ class WatchConnection:
         now = now_ms()
         if self.link.is_connected:
             self.connected_at = now
+            self.connect_duration_ms = round(now - self._opened_at)
             self._connect_timer.cancel()
             return True
 
@@ -267,7 +271,7 @@ class WatchConnections:
     def open(self, address: str, timeout_ms: float) -> WatchConnection:
         """Open a connection, which needs a receiver at once. Raises Overloaded if the process cannot open a socket."""
         link = self._open_link(address)
-        connection = WatchConnection(self.loop, link, now_ms() + timeout_ms, self._connections.remove)
+        connection = WatchConnection(self.loop, link, timeout_ms, self._connections.remove)
         self._connections.append(connection)
         return connection
 

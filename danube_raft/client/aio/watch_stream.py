@@ -23,13 +23,16 @@ from functools import partial
 from danube_raft.client.aio.timer import Timer
 from danube_raft.client.aio.watch_check import WatchCheck
 from danube_raft.client.aio.watch_connection import ConnectionLoss, WatchConnection, WatchConnections
+from danube_raft.client.core.call import ATTEMPT_TIMEOUT_MS
 from danube_raft.client.core.callback import get_callback_runner
 from danube_raft.client.core.endpoints import CONNECT_TIMEOUT_MS
 from danube_raft.client.core.link import now_ms
-from danube_raft.client.core.time_limits import MAX_ATTEMPT_TIMEOUT_MS
 from danube_raft.client.core.watch_protocol import WatchOptions, WatchPosition, WatchProtocol
 from danube_raft.errors import ClusterIdMismatch, DanubeRaftError, Overloaded
 from danube_raft.wire import client as wire
+
+MAX_CONNECT_TIMEOUT_MS = 5_000
+"""A connection with authentication takes four round trips."""
 
 log = logging.getLogger("danube_raft.client")
 
@@ -67,6 +70,8 @@ class WatchStream:
         """The endpoint of the current or next subscription."""
         self._connect_timeout_ms = CONNECT_TIMEOUT_MS
         """The next connect timeout. It doubles after a timeout, to allow for a distant node or DNS server."""
+        self._max_connect_timeout_ms = MAX_CONNECT_TIMEOUT_MS
+        """Its limit follows the last connection, so that a dead node does not hold the watch long after an outage."""
 
         self._is_started = False
         self._is_first_attempt = True
@@ -292,6 +297,7 @@ class WatchStream:
     def _on_first_reply(self, connection: WatchConnection, reply: wire.WireReply) -> None:
         self._endpoints.pacing.end_outage()
         self._connect_timeout_ms = CONNECT_TIMEOUT_MS
+        self._max_connect_timeout_ms = min(connection.connect_duration_ms + ATTEMPT_TIMEOUT_MS, MAX_CONNECT_TIMEOUT_MS)
         is_rejected = reply[wire.REPLY_STATUS] == Overloaded.code and self.protocol.connected
         if is_rejected and wire.read_error(reply).details is None:
             # The node may allow fewer watches on a connection than the default.
@@ -303,7 +309,7 @@ class WatchStream:
             pacing.end_outage()
             return
         if loss.has_timed_out:
-            self._connect_timeout_ms = min(2 * self._connect_timeout_ms, MAX_ATTEMPT_TIMEOUT_MS)
+            self._connect_timeout_ms = min(2 * self._connect_timeout_ms, self._max_connect_timeout_ms)
         pacing.record_failure(self._endpoint_index, len(self._endpoints.addresses), self.protocol.random, now)
         # The jitter spreads the clients of the node over a time that grows with their number.
         self.protocol.retry_at += self.protocol.random.uniform(0, pacing.slack_ms(now))
