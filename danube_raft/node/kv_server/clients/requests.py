@@ -122,7 +122,7 @@ def _is_backup_lease_conflict(envelope: Envelope, status: int) -> bool:
 
 
 def _split_into_bodies(replies: list[bytes], split_index: int) -> list[list[bytes]]:
-    """Start a new body where one would get too large, and at `split_index`."""
+    """Group responses into bodies of a bounded size. The response at `split_index` always starts a body."""
     bodies: list[list[bytes]] = []
     size = 0
     for index, reply in enumerate(replies):
@@ -159,6 +159,7 @@ class Replies:
         """Receives the request, status, revision and result, if the request has failed or has a `logged_sender`."""
         self.unsent_by_envelope: dict[Envelope, list[bytes]] = {}
         self._split_index_by_envelope: dict[Envelope, int] = {}
+        """Where `split_here` has ended a body in `unsent_by_envelope`."""
         self._pack = codec.packer()
 
     def add(
@@ -220,7 +221,7 @@ class Replies:
         self.add(envelope, request_id, error.code, revision, (error.message, error.details), request)
 
     def split_here(self, envelope: Envelope) -> None:
-        """Send a connection's responses so far in another body than those that follow. Only the last call counts."""
+        """End the connection's current body. A later call in the same iteration replaces this one."""
         if envelope in self.unsent_by_envelope:
             self._split_index_by_envelope[envelope] = len(self.unsent_by_envelope[envelope])
 
