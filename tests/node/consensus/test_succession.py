@@ -112,7 +112,7 @@ def test_steady_traffic_explains_a_limited_delay(round_trip_ms, is_transferred):
     assert bool(peers.run(5_000)) == is_transferred
 
 
-@pytest.mark.parametrize("distance_ms", [0, 200])
+@pytest.mark.parametrize("distance_ms", [0, 200, 290])
 def test_leader_chosen_by_operator_leaves_only_if_it_becomes_slower(distance_ms):
     peers = follow(round_trip_ms=dict.fromkeys((1, 3), distance_ms))
     node = peers.node
