@@ -228,11 +228,7 @@ def test_online_checks_detect_client_visible_violation(violation):
             checks.report_fact(fact)
 
 
-@pytest.mark.parametrize(
-    ("violation", "has_quorum_contact", "has_pending_write"),
-    [("quorum was last heard", 0, 0), ("unfinished disk write", 1, 1)],
-)
-def test_step_down_check_detects_partitioned_or_stalled_leader(violation, has_quorum_contact, has_pending_write):
+def lead_for_two_seconds(*, has_quorum_contact, has_pending_write, are_followers_linked=True):
     now = [0]
     report_fact = OnlineChecks((1, 2, 3), 0, Timings(lambda: now[0], 600, 50)).report_fact
     report_fact(facts.NodeBooted(1, 1))
@@ -247,12 +243,27 @@ def test_step_down_check_detects_partitioned_or_stalled_leader(violation, has_qu
     report_fact(facts.RoleReported(1, local.Role("leader", 1, 1, 0, 0, 0)))
     if has_pending_write:
         report_fact(facts.WriteIssued(1, local.Write(2, 0, (), None)))
-    with pytest.raises(Violation, match=f"1300 ms after .*{violation}"):
-        for now[0] in range(0, 2_000 * MS, 50 * MS):
-            for sender in (2, 3) if has_quorum_contact else ():
+    for now[0] in range(0, 2_000 * MS, 50 * MS):
+        for sender, other in ((2, 3), (3, 2)):
+            if has_quorum_contact:
                 header = peer.Header(77, sender, 1, 1, 1)
                 report_fact(facts.MessageReceived(1, now[0], header, peer.HeartbeatReply(1, 0, 0, True)))
-            report_fact(facts.MessageSent(peer.Header(77, 1, 2, 1, 1), peer.Heartbeat(1, 0, 0)))
+            if are_followers_linked:
+                report_fact(facts.MessageReceived(other, now[0], peer.Header(77, sender, other, 1, 1), peer.Ping(-1)))
+        report_fact(facts.MessageSent(peer.Header(77, 1, 2, 1, 1), peer.Heartbeat(1, 0, 0)))
+
+
+@pytest.mark.parametrize(
+    ("violation", "has_quorum_contact", "has_pending_write"),
+    [("quorum was last heard", 0, 0), ("unfinished disk write", 1, 1)],
+)
+def test_step_down_check_detects_partitioned_or_stalled_leader(violation, has_quorum_contact, has_pending_write):
+    with pytest.raises(Violation, match=f"1300 ms after .*{violation}"):
+        lead_for_two_seconds(has_quorum_contact=has_quorum_contact, has_pending_write=has_pending_write)
+
+
+def test_step_down_check_lets_a_stalled_leader_bridge_its_followers():
+    lead_for_two_seconds(has_quorum_contact=True, has_pending_write=True, are_followers_linked=False)
 
 
 # ---------------------------------------------------------------- history checks

@@ -23,6 +23,7 @@ SEEDS = (
     Options(870564),
     Options(1798748461),
     Options(1798852552),
+    Options(1799575657),
 )
 OLDER_SEEDS = (
     *(Options(seed, nodes=2, seconds=15) for seed in (300, 1058)),

@@ -1,6 +1,6 @@
 """A leader that is partitioned from a quorum, or whose disk hangs, steps down in bounded time (CheckQuorum, Raft
 dissertation §6.2). Until it does, no failover can happen. A hung disk counts only while the other voters have a quorum
-that responds, and whose disks are fast.
+that responds, whose disks are fast, and of which one has steady links to the others.
 
 The check runs whenever a leader sends a heartbeat, or attempts to. The bound is two maximum election timeouts plus one
 heartbeat interval: one timeout to detect the failure, and one because detection may run late. The time restarts after a
@@ -26,6 +26,8 @@ from tests.simulator.schedule import MS
 MAX_STEP_DOWN_ELECTION_TIMEOUTS = 2
 PAUSED_AFTER_MISSED_HEARTBEATS = 4
 """A leader that is silent for more heartbeat intervals than this is assumed to have been paused."""
+STEADY_AFTER_ELECTION_TIMEOUTS = 4
+"""After a gap, a link counts as slow for eight pings, which are up to half a maximum election timeout apart."""
 
 
 class Timings(NamedTuple):
@@ -64,6 +66,11 @@ class LeaderStepsDown:
         ) * MS
         self._pause_threshold_us = PAUSED_AFTER_MISSED_HEARTBEATS * timings.heartbeat_ms * MS
         self._fast_write_us = timings.election_max_ms * MS // 4
+        self._link_timeout_us = timings.election_max_ms * MS
+        self._heard_at = {}
+        """By receiver and sender. Followers ping each other."""
+        self._steady_at = {}
+        """By receiver and sender: when the link has recovered from its last gap."""
         self._slow_write_synced_at = {}
         """By node whose last fsync has completed a slow write: the time of that fsync."""
         self._contacts_by_leader = {}
@@ -94,6 +101,11 @@ class LeaderStepsDown:
             self._check_step_down_deadline(fact.header.sender)
 
     def _record_contact(self, fact):
+        link = fact.node, fact.header.sender
+        if fact.received_at - self._heard_at.get(link, 0) > self._link_timeout_us:
+            self._steady_at[link] = fact.received_at + STEADY_AFTER_ELECTION_TIMEOUTS * self._link_timeout_us
+        self._heard_at[link] = fact.received_at
+
         leader_contacts = self._contacts_by_leader.get(fact.node)
         if leader_contacts is not None and fact.header.term == self._view.replicas[fact.node].term:
             leader_contacts.last_contact_at[fact.header.sender] = fact.received_at
@@ -106,6 +118,16 @@ class LeaderStepsDown:
     def _has_fast_disk(self, node):
         is_waiting = self._now() - self._oldest_write_at(node) > self._fast_write_us
         return not is_waiting and node not in self._slow_write_synced_at
+
+    def _is_steady(self, link):
+        return self._steady_at.get(link, 0) <= self._now() <= self._heard_at.get(link, 0) + self._link_timeout_us
+
+    def _can_succeed(self, successor, voter_set, replied_at):
+        """Whether a node has steady links to a quorum of the voters that reply to the leader."""
+        linked = {
+            each: at for each, at in replied_at.items() if each == successor or self._is_steady((successor, each))
+        }
+        return self._now() - voter_set.quorum_value(linked) <= self._pause_threshold_us
 
     def _check_step_down_deadline(self, node):
         leader_contacts, now = self._contacts_by_leader.get(node), self._now()
@@ -124,7 +146,7 @@ class LeaderStepsDown:
             )
         replies = leader_contacts.last_counted_reply_at
         fast_replies = {peer_id: at for peer_id, at in replies.items() if self._has_fast_disk(peer_id)}
-        if now - voter_set.quorum_value(fast_replies) > self._pause_threshold_us:
+        if not any(self._can_succeed(peer_id, voter_set, fast_replies) for peer_id in fast_replies):
             leader_contacts.lacked_successor_at = now
         oldest_write_at = self._oldest_write_at(node)
         counted_from = max(leader_contacts.timeout_started_at, leader_contacts.lacked_successor_at, oldest_write_at)
