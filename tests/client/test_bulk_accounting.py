@@ -128,6 +128,9 @@ class Scenario:
         return {"on_result": report, "on_error": on_error, "on_incomplete": self.incomplete_reports.append}
 
     def check(self, raised_error):
+        if self.stop_cause == "signal" and raised_error is self.exception and not self.incomplete_reports:
+            # The signal arrived while the call was returning, so it must have completed.
+            raised_error = None
         assert len(self.incomplete_reports) == (raised_error is not None)
         reports = self.reports
         if raised_error is None:
