@@ -28,7 +28,9 @@ IDLE_S = 10.0
 """A multiple of the intervals of renewals and progress marks. It misses the REQ example's poll in each 30 s."""
 NO_CLIENTS_S = 3.0
 SETTLE_S = 1.0
-"""Time for the work that follows a start, of nodes or of clients."""
+"""Time for the work that follows a start of clients."""
+NODES_SETTLE_S = 5.0
+"""After a slow first write, the nodes send urgent pings for three seconds (`pinger.py`), so they are not yet idle."""
 VALUE = b"v" * 256
 NAMES = {
     "node_calls": "Python calls at the nodes",
@@ -55,6 +57,8 @@ ACCEPTED_LOSSES = {
     ("0.9.0", "idle client, per s", "req", "messages"): Tolerance(1, 2.2),
     ("0.9.0", "idle client, per s", "req", "client_wakeups"): Tolerance(1, 6.5),
     ("0.9.0", "idle cluster, per s", "all", "messages"): Tolerance(1.05, 2 * IDLE_CLIENTS),
+    # Watches share a connection, so the background thread receives each event and hands it to the reader.
+    ("0.12.0", "event", "sync", "client_calls"): Tolerance(1, 24),
 }
 """By release, case, client and figure."""
 
@@ -83,7 +87,7 @@ class _Measurement:
     def __init__(self, release: Release, cluster: DanubeCluster, calls: CallCounter) -> None:
         self._release, self._cluster, self._calls = release, cluster, calls
         self._nodes = cluster.cluster.nodes
-        time.sleep(SETTLE_S)
+        time.sleep(NODES_SETTLE_S)
         self._pids = [process.pid for node in self._nodes for process in node.processes()]
         self._listeners = [*cluster.native_endpoints, *cluster.etcd_endpoints]
         self._listeners += [node.raft_endpoint for node in self._nodes]

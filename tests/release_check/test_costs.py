@@ -58,6 +58,7 @@ def _measure_briefly():
             "WATCHERS": 2,
             "IDLE_CLIENTS": 1,
             "SETTLE_S": 0,
+            "NODES_SETTLE_S": 0,
             "IDLE_S": 3,
         }.items():
             patch.setattr(costs, name, value)
