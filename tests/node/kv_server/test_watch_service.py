@@ -14,7 +14,7 @@ from danube_raft.node.handler import (
     pack_caller,
 )
 from danube_raft.node.kv_server.data.watches import OVERFLOW_ERROR_RETRY_MS
-from danube_raft.wire.client import FRAME_EVENTS, FRAME_PROGRESS, REPLY_RESULT, pack_request, unpack_replies
+from danube_raft.wire.client import FRAME_EVENTS, FRAME_PROGRESS, pack_request
 from tests.support.stepped.stepped_kv import ENVELOPE, FOLLOWER, SteppedKv, put
 
 
@@ -52,22 +52,6 @@ def test_watch_at_the_current_revision_starts_without_a_round_of_delivery(tmp_pa
 
     node.commit(put(1, "/second"))
     assert [kind for _, _, kind, *_ in node.replies(2)] == [FRAME_PROGRESS, FRAME_EVENTS]
-
-
-@pytest.mark.parametrize("watch_count", [1, 5])
-def test_opening_marks_share_a_message_that_precedes_the_backlog(tmp_path, watch_count):
-    """On a narrow link, a watch would otherwise time out before its first response, at every attempt."""
-    node = SteppedKv(tmp_path)
-    node.serve()
-    node.commit(put(1, "/k"))
-    node.sent.clear()
-    for request_id in range(watch_count):
-        node.send("watch", request_id, "/k", 1, 100_000)
-    node.tick()
-
-    bodies = [message[1] for edge, message in node.sent if edge == CLIENTS]
-    frame_kinds = [[reply[REPLY_RESULT] for reply in unpack_replies(body)] for body in bodies]
-    assert frame_kinds == [[FRAME_PROGRESS] * watch_count, [FRAME_EVENTS] * watch_count]
 
 
 def test_pending_reads_of_one_client_are_bounded_in_bytes(tmp_path):

@@ -121,13 +121,12 @@ def _is_backup_lease_conflict(envelope: Envelope, status: int) -> bool:
     return status == LeaseExists.code and is_from_superuser(envelope)
 
 
-def _split_into_bodies(replies: list[bytes], split_index: int) -> list[list[bytes]]:
-    """Group responses into bodies of a bounded size. The response at `split_index` always starts a body."""
+def _split_into_bodies(replies: list[bytes]) -> list[list[bytes]]:
     bodies: list[list[bytes]] = []
     size = 0
-    for index, reply in enumerate(replies):
+    for reply in replies:
         size += len(reply)
-        if index in (0, split_index) or size > BODY_FLUSH_THRESHOLD_BYTES:
+        if not bodies or size > BODY_FLUSH_THRESHOLD_BYTES:
             bodies.append([])
             size = len(reply)
         bodies[-1].append(reply)
@@ -158,8 +157,6 @@ class Replies:
         self.observe: Callable[[ClientRequest, int, int, WireArray], None] = lambda *_: None
         """Receives the request, status, revision and result, if the request has failed or has a `logged_sender`."""
         self.unsent_by_envelope: dict[Envelope, list[bytes]] = {}
-        self._split_index_by_envelope: dict[Envelope, int] = {}
-        """Where `split_here` has ended a body in `unsent_by_envelope`."""
         self._pack = codec.packer()
 
     def add(
@@ -220,11 +217,6 @@ class Replies:
     ) -> None:
         self.add(envelope, request_id, error.code, revision, (error.message, error.details), request)
 
-    def split_here(self, envelope: Envelope) -> None:
-        """End the connection's current body. A later call in the same iteration replaces this one."""
-        if envelope in self.unsent_by_envelope:
-            self._split_index_by_envelope[envelope] = len(self.unsent_by_envelope[envelope])
-
     def flush(self, outbox: list[tuple[str, Any]]) -> None:
         """Move all responses to `outbox` as messages to clients."""
         for envelope, replies in self.unsent_by_envelope.items():
@@ -233,11 +225,8 @@ class Replies:
 
             size = sum(map(len, replies))
             self.sent_bytes += size
-            if size <= BODY_FLUSH_THRESHOLD_BYTES and envelope not in self._split_index_by_envelope:
-                outbox.append((edge, (envelope, b"".join(replies))))
-            else:
-                bodies = _split_into_bodies(replies, self._split_index_by_envelope.pop(envelope, 0))
-                outbox += [(edge, (envelope, b"".join(body_parts))) for body_parts in bodies]
+            for body_parts in (replies,) if size <= BODY_FLUSH_THRESHOLD_BYTES else _split_into_bodies(replies):
+                outbox.append((edge, (envelope, b"".join(body_parts))))  # noqa: PERF401 -- faster for one body
         self.unsent_by_envelope = {}
 
 

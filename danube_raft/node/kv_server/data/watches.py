@@ -241,17 +241,14 @@ class WatchService(Service):
             self._replaying_watches[key] = self._revision
         self._watch_keys_by_connection.setdefault(connection, connection_watches).add(key)
         self._opened_watch_count += 1
+        if not lane.watches.is_synced(key):
+            self._has_unsent_events = True
+            self.wake()
 
         self.subscribe_to_applied_entries()
         self._next_progress_check_at = min(self._next_progress_check_at, now + self._config.watch_progress_ms)
         self.wake(self._next_progress_check_at)
-        has_backlog = not lane.watches.is_synced(key)
         self._send_progress_notification(key, watch)
-        if has_backlog:
-            # A message arrives only as a whole, and a client gives the backlog more time only after it has the mark.
-            self._replies.split_here(request.envelope)
-            self._has_unsent_events = True
-            self.wake()
 
     def _count_watch(self, watch: _OpenWatch, user: Hashable, change: int) -> None:
         if watch.is_from_etcd_port:
