@@ -1,4 +1,4 @@
-"""A watch allows for a slow handshake, but only if its node is distant."""
+"""Watches of a client that is far from its nodes, or behind a narrow link."""
 
 from danube_raft import MetadataStore
 from danube_raft.client.aio.watch_connection import ConnectionLoss, WatchConnection
@@ -30,6 +30,14 @@ def test_distant_watch_connects_and_leaves_a_silent_node(danube_node):
             stream = watch._reader.stream
             proxies[stream._connection.link.endpoint].black_hole()
             until(lambda: stream._connections.move_count, "a successful hedge")
+
+
+def test_backlog_arrives_although_it_outlasts_the_wait_for_the_first_mark(danube_node, monkeypatch):
+    monkeypatch.setattr("danube_raft.client.core.watch_protocol.PROGRESS_TIMEOUT_MS", 500)
+    with MetadataStore(danube_node.endpoint) as near_store, Proxy(danube_node.endpoint, bytes_per_s=200_000) as proxy:
+        revision = near_store.put("/a", "x" * 300_000).revision
+        with MetadataStore(proxy.endpoint) as store, store.watch("/a", from_revision=revision) as watch:
+            assert [event.revision for event in watch.changes(LIMIT_MS)] == [revision]
 
 
 def test_outage_does_not_make_a_near_node_count_as_distant(danube_store, monkeypatch):

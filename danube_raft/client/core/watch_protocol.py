@@ -202,6 +202,10 @@ class WatchProtocol:
         self._transfer_timeout_ms = PROGRESS_TIMEOUT_MS
         self._is_awaiting_events = False
         """Whether the last frame of this subscription was a mark below the node's revision."""
+        self._opens_without_credit = False
+        """Set after a timeout. The opening mark shares a message with the backlog, which may be too slow to arrive."""
+        self._withheld_bytes = 0
+        """The credit that the node then gets after its mark."""
         self._backoff_ms = RESUME_BACKOFF_MIN_MS
 
     # ---------------------------------------------------------------- out
@@ -222,7 +226,8 @@ class WatchProtocol:
         # Unread revisions keep their credit, or each subscription would let the queue grow.
         self._returned_bytes = self._consumed_bytes
         credit_bytes = max(0, self._options.credit_bytes - (self.received_bytes - self._returned_bytes))
-        options = self._options._replace(credit_bytes=credit_bytes)
+        self._withheld_bytes = credit_bytes if self._opens_without_credit else 0
+        options = self._options._replace(credit_bytes=credit_bytes - self._withheld_bytes)
         return self._pack(options.to_operation(self.next_revision), self.watch_id)
 
     def due_requests(self, now: float, is_node_current: Callable[[float], bool] = lambda _: False) -> bytes | None:
@@ -265,8 +270,10 @@ class WatchProtocol:
         `auth_failure` is the reason for an authentication failure. The watch fails if authentication fails on all
         endpoints.
         """
-        if self._is_awaiting_events and self.has_timed_out(now):
-            self._transfer_timeout_ms = min(2 * self._transfer_timeout_ms, MAX_TRANSFER_TIMEOUT_MS)
+        if self.connected and self.has_timed_out(now):
+            self._opens_without_credit = True
+            if self._is_awaiting_events:
+                self._transfer_timeout_ms = min(2 * self._transfer_timeout_ms, MAX_TRANSFER_TIMEOUT_MS)
         self.connected = False
         self.has_node_replied = False
         self._is_awaiting_events = False
@@ -344,6 +351,9 @@ class WatchProtocol:
         self.cluster_id = cluster_id
         frame = wire.read_watch_frame(reply[wire.REPLY_RESULT :])
         self._is_awaiting_events = isinstance(frame, wire.ProgressFrame) and frame.revision < reply[wire.REPLY_REVISION]
+        self._opens_without_credit &= self._is_awaiting_events
+        self._returned_bytes -= self._withheld_bytes
+        self._withheld_bytes = 0
         if isinstance(frame, wire.EventsFrame):
             self._transfer_timeout_ms = PROGRESS_TIMEOUT_MS
             self._on_events(frame)
