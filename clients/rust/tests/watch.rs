@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use danube_raft_client::{Client, Event, Kind, Output, Reason, State, Step, Transaction, Watch};
 use futures_util::future::join_all;
-use tokio::time::timeout;
+use tokio::io::{copy, AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{interval, timeout, MissedTickBehavior};
 
 use crate::support::{wait_until, Cluster};
 
@@ -232,4 +234,42 @@ async fn watches_and_mirrors_survive_successive_node_kills() {
         mirrors.iter().all(|mirror| mirror.state() == State::Connected)
     })
     .await;
+}
+
+/// Starts a proxy that forwards up to 200 kB per second to each client, and returns its address.
+async fn start_narrow_link(node: String) -> String {
+    async fn forward(client: TcpStream, node: String) -> std::io::Result<()> {
+        let (mut from_client, mut to_client) = client.into_split();
+        let (mut from_node, mut to_node) = TcpStream::connect(node).await?.into_split();
+        tokio::spawn(async move { copy(&mut from_client, &mut to_node).await });
+
+        let mut buffer = [0; 4_000];
+        let mut turns = interval(Duration::from_millis(20));
+        turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        while let size @ 1.. = from_node.read(&mut buffer).await? {
+            turns.tick().await;
+            to_client.write_all(&buffer[..size]).await?;
+        }
+        Ok(())
+    }
+
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(forward(client, node.clone()));
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn backlog_arrives_although_it_outlasts_the_wait_for_the_first_mark() {
+    let cluster = Cluster::start(1);
+    let revision = cluster.client().put("/a", "x".repeat(700_000)).await.unwrap().revision;
+
+    let endpoint = start_narrow_link(cluster.endpoints()).await;
+    let store = Client::builder(&endpoint).key_file("").build().unwrap();
+    let mut changes = store.watch("/a").from(revision).await.unwrap();
+    assert_eq!(next(&mut changes).await.unwrap().record.value.len(), 700_000);
 }

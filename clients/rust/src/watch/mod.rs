@@ -239,6 +239,7 @@ fn create_watch(client: Client, arguments: Arguments, start_revision: u64, clust
         failover_count: 0,
         connect_timeout: CONNECT_TIMEOUT,
         transfer_timeout: PROGRESS_TIMEOUT,
+        opens_without_credit: false,
     };
     let watch = Watch {
         receiver,
@@ -465,6 +466,8 @@ struct WatchTask {
     connect_timeout: Duration,
     /// See `MAX_TRANSFER_TIMEOUT`.
     transfer_timeout: Duration,
+    /// Set after a timeout. The opening mark shares a message with the backlog, which may be too slow to arrive.
+    opens_without_credit: bool,
 }
 
 type NodeResult = std::result::Result<(), DisconnectReason>;
@@ -591,10 +594,11 @@ impl WatchTask {
             check_state,
             faster_node,
             keep_alive_at: Instant::now() + KEEP_ALIVE_INTERVAL,
-            credit_bytes: to_i64(
-                CREDIT_WINDOW_BYTES.saturating_sub(self.shared.unconsumed_bytes.load(Ordering::Relaxed)),
-            ),
+            credit_bytes: 0,
         };
+        if !self.opens_without_credit {
+            node_watch.credit_bytes = self.available_credit(&node_watch).max(0);
+        }
 
         self.position.partial_revision_events.clear();
         self.arguments[1] = self.position.next_revision.into();
@@ -636,6 +640,7 @@ impl WatchTask {
         // When the oldest request without a response was sent.
         let mut unanswered_since = Some(progress_requested_at);
         let mut marked_at = progress_requested_at;
+        let mut has_response = false;
         let mut is_awaiting_events = false;
         // The watch moves to this node if the check of its position there succeeds.
         let mut faster_node = FasterNode::default();
@@ -643,7 +648,7 @@ impl WatchTask {
         loop {
             let now = Instant::now();
             let slack = self.dispatcher.endpoints.slack();
-            let has_credit = self.available_credit(node_watch) >= to_i64(CREDIT_WINDOW_BYTES / 2);
+            let has_credit = has_response && self.available_credit(node_watch) >= to_i64(CREDIT_WINDOW_BYTES / 2);
             let is_grant_due = has_credit || now >= node_watch.keep_alive_at;
             if is_grant_due && !self.grant_credit(node_watch) {
                 return DisconnectReason::Lost;
@@ -684,6 +689,10 @@ impl WatchTask {
                         self.transfer_timeout = PROGRESS_TIMEOUT;
                     }
                     is_awaiting_events = !has_events && self.position.next_revision <= node_revision;
+                    if !is_awaiting_events {
+                        self.opens_without_credit = false;
+                    }
+                    has_response = true;
                     unanswered_since = None;
                 }
                 () = self.shared.task_wakeup.notified() => {}
@@ -711,6 +720,8 @@ impl WatchTask {
                     let _ = self.deliver_events(Vec::new(), 0);
                 }
                 () = sleep_until(unanswered_since.unwrap_or(next_progress_request_at) + timeout + slack) => {
+                    // A node without a leader sends no mark, but may have events.
+                    self.opens_without_credit = has_response || !self.opens_without_credit;
                     if is_awaiting_events {
                         self.transfer_timeout = MAX_TRANSFER_TIMEOUT.min(2 * timeout);
                     }
