@@ -184,7 +184,8 @@ class WatchConnection:
         now = now_ms()
         if self.link.is_connected:
             self.connected_at = now
-            self.connect_duration_ms = round(now - self._opened_at)
+            # A blocked event loop may notice the connection long after the deadline.
+            self.connect_duration_ms = round(min(now, self._connect_deadline) - self._opened_at)
             self._connect_timer.cancel()
             return True
 

@@ -71,7 +71,7 @@ class WatchStream:
         self._connect_timeout_ms = CONNECT_TIMEOUT_MS
         """The next connect timeout. It doubles after a timeout, to allow for a distant node or DNS server."""
         self._max_connect_timeout_ms = MAX_CONNECT_TIMEOUT_MS
-        """Its limit follows the last connection, so that a dead node does not hold the watch long after an outage."""
+        """Once the watch is served, this follows its connection, so that a dead node does not hold it for long."""
 
         self._is_started = False
         self._is_first_attempt = True

@@ -271,7 +271,8 @@ class WatchProtocol:
         endpoints.
         """
         if self.connected and self.has_timed_out(now):
-            self._opens_without_credit = True
+            # A node without a leader sends no mark, but may have events.
+            self._opens_without_credit = not self._withheld_bytes
             if self._is_awaiting_events:
                 self._transfer_timeout_ms = min(2 * self._transfer_timeout_ms, MAX_TRANSFER_TIMEOUT_MS)
         self.connected = False
@@ -351,8 +352,9 @@ class WatchProtocol:
         self.cluster_id = cluster_id
         frame = wire.read_watch_frame(reply[wire.REPLY_RESULT :])
         self._is_awaiting_events = isinstance(frame, wire.ProgressFrame) and frame.revision < reply[wire.REPLY_REVISION]
-        self._opens_without_credit &= self._is_awaiting_events
-        self._returned_bytes -= self._withheld_bytes
+        if not self._is_awaiting_events:
+            self._opens_without_credit = False
+        self._returned_bytes -= self._withheld_bytes  # that credit is now due
         self._withheld_bytes = 0
         if isinstance(frame, wire.EventsFrame):
             self._transfer_timeout_ms = PROGRESS_TIMEOUT_MS

@@ -182,6 +182,29 @@ def test_unread_revisions_keep_their_credit_in_next_subscription():
     assert credit[wire.ARGS :] == (driver.watch_id, WATCH_CREDIT_BYTES - 7)
 
 
+def reopen_after_timeout(driver):
+    """Return the credit of the new subscription."""
+    driver.now += PROGRESS_INTERVAL_MS + PROGRESS_TIMEOUT_MS
+    driver.protocol.on_disconnect(driver.now)
+    return driver.subscribe()[wire.ARGS + 2]
+
+
+def test_credit_follows_the_first_mark_after_a_timeout():
+    driver = WatchDriver()
+    driver.events(put_event("/a/0", b"0", 5), last=5, size=7)
+    assert reopen_after_timeout(driver) == 0
+    assert driver.protocol.due_requests(driver.now) is None
+
+    driver.frame(wire.FRAME_PROGRESS, 5)
+    (credit,) = driver.record_requests(driver.protocol.due_requests(driver.now))
+    assert credit[wire.ARGS :] == (driver.watch_id, WATCH_CREDIT_BYTES - 7)
+
+
+def test_node_that_sends_no_marks_gets_credit_in_every_second_subscription():
+    driver = WatchDriver()
+    assert [reopen_after_timeout(driver) for _ in range(4)] == [0, WATCH_CREDIT_BYTES] * 2
+
+
 def test_watch_times_out_if_periodic_progress_request_is_unanswered():
     driver = WatchDriver()
     driver.frame(wire.FRAME_PROGRESS, 4)
