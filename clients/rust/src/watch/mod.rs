@@ -648,7 +648,8 @@ impl WatchTask {
         loop {
             let now = Instant::now();
             let slack = self.dispatcher.endpoints.slack();
-            let has_credit = has_response && self.available_credit(node_watch) >= to_i64(CREDIT_WINDOW_BYTES / 2);
+            let may_grant = has_response || !self.opens_without_credit;
+            let has_credit = may_grant && self.available_credit(node_watch) >= to_i64(CREDIT_WINDOW_BYTES / 2);
             let is_grant_due = has_credit || now >= node_watch.keep_alive_at;
             if is_grant_due && !self.grant_credit(node_watch) {
                 return DisconnectReason::Lost;
