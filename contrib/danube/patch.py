@@ -71,10 +71,12 @@ def client_manifest() -> str:
 
 def copy_files(source: Path, target: Path) -> None:
     """Copy a tree without its timestamps and modes, because it may be read-only."""
-    for path in filter(Path.is_file, source.rglob("*")):
-        copy = target / path.relative_to(source)
-        copy.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(path, copy)
+    target.mkdir(parents=True, exist_ok=True)
+    for path in source.iterdir():
+        if path.is_dir():
+            copy_files(path, target / path.name)
+        else:
+            shutil.copyfile(path, target / path.name)
 
 
 def copy_crate(target: Path) -> None:

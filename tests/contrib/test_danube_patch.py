@@ -88,6 +88,18 @@ def test_copy_of_a_read_only_source_is_writable(tmp_path):
     assert all(path.stat().st_mode & stat.S_IWUSR for path in (tmp_path / COPY).rglob("*"))
 
 
+def test_source_without_the_crate_is_an_error(tmp_path):
+    source = tmp_path / "source"
+    shutil.copytree(PATCH.parents[2] / "clients/rust", source / "clients/rust", ignore=shutil.ignore_patterns("target"))
+    (source / "contrib/danube").mkdir(parents=True)
+    script = shutil.copy(PATCH, source / "contrib/danube")
+    make_checkout(tmp_path)
+
+    result = run_patch(tmp_path, script)
+    assert result.returncode == 1
+    assert "contrib/danube/crate" in result.stderr
+
+
 @pytest.mark.parametrize(
     ("options", "cause"),
     [

@@ -166,6 +166,8 @@ class WatchCheck:
         # The node may have rejected the check.
         self._send_check(now)
         self._hedge_at = math.inf
+
+        # The hedge may have to connect first.
         timeout_ms = self._connection.connect_duration_ms + self._timeout_ms(now)
         self._abandon_at = now + timeout_ms
 

@@ -271,8 +271,9 @@ class WatchProtocol:
         endpoints.
         """
         if self.connected and self.has_timed_out(now):
-            # A node without a leader sends no mark, but may have events.
-            self._opens_without_credit = not self._withheld_bytes
+            # A node without a leader sends no mark, but may have events. So never wait for a mark twice in a row.
+            was_waiting_for_mark = self._withheld_bytes > 0
+            self._opens_without_credit = not was_waiting_for_mark
             if self._is_awaiting_events:
                 self._transfer_timeout_ms = min(2 * self._transfer_timeout_ms, MAX_TRANSFER_TIMEOUT_MS)
         self.connected = False
@@ -354,8 +355,11 @@ class WatchProtocol:
         self._is_awaiting_events = isinstance(frame, wire.ProgressFrame) and frame.revision < reply[wire.REPLY_REVISION]
         if not self._is_awaiting_events:
             self._opens_without_credit = False
-        self._returned_bytes -= self._withheld_bytes  # that credit is now due
+
+        # The mark has arrived, so the withheld credit is due like that of consumed events.
+        self._returned_bytes -= self._withheld_bytes
         self._withheld_bytes = 0
+
         if isinstance(frame, wire.EventsFrame):
             self._transfer_timeout_ms = PROGRESS_TIMEOUT_MS
             self._on_events(frame)
